@@ -9,6 +9,7 @@ import { watchDisks } from "../../storage/files/hanging-disks.ts";
 import { closeInheritedDescriptors } from "../../storage/files/inherited-descriptors.ts";
 import type { NodeConfig } from "../config/config.ts";
 import { keyFile } from "../config/data-folder.ts";
+import { hostPaths } from "../config/host-paths.ts";
 import { listenMultiaddrs } from "../config/listen.ts";
 import { FaultPoints } from "../errors/fault-points.ts";
 import type { ControlSide, DataFailure, DataReady } from "../ipc/control-side.ts";
@@ -42,6 +43,7 @@ const rpc = new Rpc(parentPort(), served);
 
 async function main(): Promise<void> {
   const config = JSON.parse(process.env.SOJOURN_DATA_CONFIG ?? "{}") as NodeConfig;
+  await closeInheritedDescriptors(hostPaths(config.dataDir).metadata);
   const { meetings, ...host } = await openHost(config);
   const { network } = host;
   watchDisks({ home: config.dataDir, threads: DATA_PROBE_THREADS });
@@ -122,7 +124,6 @@ process.on("disconnect", () => process.exit());
 process.on("SIGTERM", () => undefined);
 process.on("SIGINT", () => undefined);
 
-closeInheritedDescriptors();
 returnMemoryAtRest();
 main().catch((error: unknown) => {
   const { code = "INTERNAL", message, detail, stack } = error as Error & Partial<DataFailure>;

@@ -8,9 +8,13 @@
  */
 
 import { closeSync, readdirSync, readFileSync } from "node:fs";
+import { readlink, realpath } from "node:fs/promises";
+import { linuxCalls } from "./linux.ts";
 
 const STDERR = 2;
 const O_CLOEXEC = 0o2000000;
+/** The `ioctl` that sets `O_CLOEXEC`. */
+const FIOCLEX = 0x5451;
 
 /** Bash, because a POSIX shell cannot name a descriptor above 9. */
 const CLOSE_AND_RUN = `
@@ -21,12 +25,20 @@ const CLOSE_AND_RUN = `
   exec "$@"`;
 
 /**
- * Closes the descriptors that this process's children would inherit, except the standard streams. Call it before the
- * process opens anything without `O_CLOEXEC` itself. Node has set that flag on its channel to the parent by then.
+ * Closes the files of the parent's LevelDB, and keeps this process's children from inheriting any other descriptor
+ * but the standard streams. Those others must stay open: a profiler or a preloaded library may own one, and would then
+ * write into whatever gets its number next, such as a VM's disk.
  */
-export function closeInheritedDescriptors(): void {
-  for (const fd of readdirSync("/proc/self/fd").map(Number))
-    if (fd > STDERR && isInheritable(fd)) closeSync(fd);
+export async function closeInheritedDescriptors(databaseFolder: string): Promise<void> {
+  // Ignore the error: a descriptor that is not proven to be LevelDB's stays open.
+  const folder = await realpath(databaseFolder).catch(() => databaseFolder);
+  for (const fd of readdirSync("/proc/self/fd").map(Number)) {
+    if (fd <= STDERR || !isInheritable(fd)) continue;
+    // Ignore the error: its owner has closed it meanwhile.
+    const path = await readlink(`/proc/self/fd/${fd}`).catch(() => "");
+    if (`${path}/`.startsWith(`${folder}/`)) closeSync(fd);
+    else await linuxCalls()?.ioctlLater(fd, FIOCLEX, Buffer.alloc(0));
+  }
 }
 
 /**

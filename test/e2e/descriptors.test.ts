@@ -12,6 +12,7 @@ import {
   realpathSync,
   writeFileSync,
 } from "node:fs";
+import { createRequire } from "node:module";
 import { join } from "node:path";
 import { describe, expect, test } from "vitest";
 import { hostPaths } from "../../node/config/host-paths.ts";
@@ -87,5 +88,29 @@ describe("while the control process has LevelDB open", () => {
     await alpha.call("invite", {});
     expect(JSON.stringify(await alpha.call("audit", {}))).toContain("lister");
     expect(await listedBy(join(programs, "getent"))).toEqual(["0", "1", "2"]);
+  });
+
+  test("a file that a preloaded library has opened stays its own, and no hook inherits it", async () => {
+    const [library, log] = [join(cluster.folder, "agent.cjs"), join(cluster.folder, "agent.log")];
+    // Like V8's profiler, it opens its log without `O_CLOEXEC`.
+    writeFileSync(
+      library,
+      `if (process.env.SOJOURN_DATA_CONFIG && process.send && require("node:worker_threads").isMainThread) {
+        const libc = require(${JSON.stringify(createRequire(import.meta.url).resolve("koffi"))}).load("libc.so.6");
+        const fd = libc.func("int creat(const char *path, int mode)")(${JSON.stringify(log)} + process.pid, 0o600);
+        require("node:fs").writeSync(fd, String(fd));
+      }`,
+    );
+    await beta.restart({ NODE_OPTIONS: `--require=${library}` });
+    const [, data] = beta.pids();
+    const fd = readFileSync(`${log}${data}`, "utf8");
+    expect(readlinkSync(`/proc/${data}/fd/${fd}`)).toBe(realpathSync(`${log}${data}`));
+
+    const { hooks } = hostPaths(beta.dataDir);
+    mkdirSync(hooks, { recursive: true, mode: 0o700 });
+    writeLister(join(hooks, "pre-migrate"));
+    await createDomain(beta, "db", { fillBytes: 1 << 20 });
+    await beta.call("migrate", { domain: "db", to: "alpha" });
+    expect(await listedBy(join(hooks, "pre-migrate"))).toEqual(["0", "1", "2"]);
   });
 });
