@@ -43,6 +43,7 @@ export class Tap {
 
   /** Deletes the tap. The bridge then forgets the addresses behind it. */
   close(): void {
+    if (this.#isClosed) return;
     this.#isClosed = true;
     this.#watch.close();
     // Close it in another thread: deleting an interface takes tens of milliseconds, and the other links must go on.

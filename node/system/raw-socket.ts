@@ -27,7 +27,8 @@ const calls = systemCalls((libc, koffi) => ({
 }));
 
 export class RawSocket {
-  readonly #fd: number;
+  /** -1 once closed, because the number may be another file's by then. */
+  #fd: number;
 
   private constructor(fd: number) {
     this.#fd = fd;
@@ -72,7 +73,8 @@ export class RawSocket {
 
   /** Closes the socket in another thread, because the kernel takes milliseconds for that. */
   close(): void {
-    close(this.#fd, () => undefined);
+    if (this.#fd !== -1) close(this.#fd, () => undefined);
+    this.#fd = -1;
   }
 }
 

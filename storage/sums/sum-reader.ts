@@ -24,7 +24,8 @@ const readLater = promisify(read);
 export type FoundSums = BlockRun & { sums: Uint32Array | undefined };
 
 export class SumReader {
-  readonly #fd: number;
+  /** -1 once closed, because the number may be another file's by then. */
+  #fd: number;
   readonly #threads: DiskThreads;
   readonly #isFile: boolean;
   readonly #isDirect: boolean;
@@ -79,7 +80,8 @@ export class SumReader {
 
   /** Call this once, after all reads have ended. */
   close(): void {
-    closeSync(this.#fd);
+    if (this.#fd !== -1) closeSync(this.#fd);
+    this.#fd = -1;
   }
 
   async *#pieces(run: BlockRun): AsyncGenerator<BlockRun & { isHole: boolean }> {

@@ -23,7 +23,8 @@ const HEAD_BYTES = 16;
 type Change = ByteRange & { at: number | undefined };
 
 export class ChangesWriter {
-  readonly #fd: number;
+  /** -1 once closed, because the number may be another file's by then. */
+  #fd: number;
   readonly #take: TakeSpace;
   readonly #hash = createHash("sha256");
   #sizeBytes = 0;
@@ -54,7 +55,8 @@ export class ChangesWriter {
   }
 
   close(): void {
-    closeSync(this.#fd);
+    if (this.#fd !== -1) closeSync(this.#fd);
+    this.#fd = -1;
   }
 
   #append(bytes: Uint8Array): void {
@@ -66,7 +68,8 @@ export class ChangesWriter {
 }
 
 export class Changes {
-  readonly #fd: number;
+  /** -1 once closed, because the number may be another file's by then. */
+  #fd: number;
   readonly #all: Change[] = [];
 
   /** False if the file is truncated, or its records are inconsistent. */
@@ -131,7 +134,8 @@ export class Changes {
   }
 
   close(): void {
-    closeSync(this.#fd);
+    if (this.#fd !== -1) closeSync(this.#fd);
+    this.#fd = -1;
   }
 
   #contentsOf({ at, length }: Change): Buffer {
