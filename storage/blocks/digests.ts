@@ -64,6 +64,8 @@ export async function allocatedNonZeroBlocks(
 }
 
 export function isZero(bytes: Uint8Array): boolean {
+  // Most data shows at its ends, and looking there costs far less than a native call.
+  if (bytes[0] || bytes[bytes.length - 1]) return false;
   for (let at = 0; at < bytes.length; at += ZEROES.length) {
     const end = Math.min(at + ZEROES.length, bytes.length);
     if (ZEROES.compare(bytes, at, end, 0, end - at) !== 0) return false;

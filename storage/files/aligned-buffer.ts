@@ -4,7 +4,7 @@ import { BLOCK_SIZE_BYTES } from "../../protocol/units.ts";
 import { linuxCalls } from "./linux.ts";
 
 /** Returns memory that begins at a multiple of 4 KiB, as O_DIRECT needs it. */
-export function alignedBuffer(length: number): Uint8Array {
+export function alignedBuffer(length: number): Uint8Array<ArrayBuffer> {
   const bytes = new Uint8Array(length + BLOCK_SIZE_BYTES);
   const at = BLOCK_SIZE_BYTES - Number((linuxCalls()?.addressOf(bytes) ?? 0n) % BigInt(BLOCK_SIZE_BYTES));
   return bytes.subarray(at, at + length);

@@ -3,7 +3,6 @@
  * the pages that the source then leaves out of the memory stream (PROTOCOL.md §2.9).
  */
 
-import { type FileHandle, open } from "node:fs/promises";
 import { setTimeout as pause } from "node:timers/promises";
 import { LONG_CHUNK_SIZE_MAX } from "../../../../protocol/limits.ts";
 import type { SourceMessage } from "../../../../protocol/messages.ts";
@@ -11,6 +10,7 @@ import { BLOCK_SIZE_BYTES as PAGE_BYTES } from "../../../../protocol/units.ts";
 import { crc32 } from "../../../../storage/sums/block-sum.ts";
 import { crashIfOurs } from "../machine-driver.ts";
 import { taggerFor } from "../page-tag.ts";
+import { KeptReader } from "./kept-reader.ts";
 import { KeptWindow, type PageTags } from "./kept-window.ts";
 
 export type KeptMemoryMessage = Extract<SourceMessage, { type: "memory-kept" }>;
@@ -88,7 +88,7 @@ export class KeptPages {
   async #read(reading: Reading, { key, isFilled }: { key: Uint8Array; isFilled(): void }): Promise<void> {
     const path = await this.#file();
     if (path === undefined) return;
-    const file: FileHandle = await open(path, "r");
+    const file = await KeptReader.open(path);
     try {
       const window = new KeptWindow(file, taggerFor(key));
       reading.window = window;

@@ -3,30 +3,28 @@
  * the stream has passed it. So the guest gets the very bytes that were tagged, whatever happens to the file.
  */
 
-import type { FileHandle } from "node:fs/promises";
 import { PAGE_TAG_SIZE_BYTES, TAGGED_PAGES_MAX, TAGS_PER_MESSAGE_MAX } from "../../../../protocol/limits.ts";
 import type { DestinationMessage } from "../../../../protocol/messages.ts";
 import { BLOCK_SIZE_BYTES as PAGE_BYTES } from "../../../../protocol/units.ts";
 import { isZero } from "../../../../storage/blocks/digests.ts";
-import { linuxCalls } from "../../../../storage/files/linux.ts";
 import type { Tagger } from "../page-tag.ts";
+import type { KeptReader } from "./kept-reader.ts";
 
 export type PageTags = Extract<DestinationMessage, { type: "page-tags" }>;
 
 export class KeptWindow {
-  readonly #file: FileHandle;
+  readonly #file: KeptReader;
   readonly #tagger: Tagger;
   /** A ring of pages and their numbers. It holds those from the `#first` to the `#end` that were ever put in. */
   readonly #ring = Buffer.allocUnsafeSlow(TAGGED_PAGES_MAX * PAGE_BYTES);
   readonly #numbers = new Float64Array(TAGGED_PAGES_MAX);
   #first = 0;
   #end = 0;
-  readonly #piece = Buffer.allocUnsafeSlow(TAGS_PER_MESSAGE_MAX * PAGE_BYTES);
   /** The number of the next page to read. */
   #position = 0;
   #isRead = false;
 
-  constructor(file: FileHandle, tagger: Tagger) {
+  constructor(file: KeptReader, tagger: Tagger) {
     this.#file = file;
     this.#tagger = tagger;
   }
@@ -38,16 +36,14 @@ export class KeptWindow {
 
   /** Reads the next piece of the file, and returns its tags; undefined if it has only zeroes. Call it one at a time. */
   async readMore(): Promise<PageTags | undefined> {
-    const first = this.#position;
-    const { bytesRead } = await this.#file.read(this.#piece, 0, this.#piece.length, first * PAGE_BYTES);
-    const count = Math.floor(bytesRead / PAGE_BYTES);
+    const { first, count, bytes } = await this.#file.next(this.#position);
     this.#isRead = count === 0;
     const pages: number[] = [];
     const tags = Buffer.allocUnsafe(count * PAGE_TAG_SIZE_BYTES);
     // The stream may have passed some of these pages during the read.
     for (let number = this.#position; number < first + count; number++) {
       const from = (number - first) * PAGE_BYTES;
-      const page = this.#piece.subarray(from, from + PAGE_BYTES);
+      const page = bytes.subarray(from, from + PAGE_BYTES);
       if (isZero(page)) continue;
       this.#tagger(number, page, tags.subarray(pages.length * PAGE_TAG_SIZE_BYTES));
       pages.push(number);
@@ -78,7 +74,7 @@ export class KeptWindow {
 
   /** Frees the pages at once, without a garbage collection. No read may be in progress, and no call may follow. */
   free(): void {
-    for (const { buffer } of [this.#ring, this.#piece]) buffer.transfer(0);
+    this.#ring.buffer.transfer(0);
   }
 
   #indexFrom(number: number): number {
@@ -92,10 +88,9 @@ export class KeptWindow {
   }
 
   async #skipHole(): Promise<void> {
-    const calls = linuxCalls();
-    if (calls === undefined || this.#isRead) return;
-    const offset = await calls.seekDataLater(this.#file.fd, this.#position * PAGE_BYTES);
-    if (offset === undefined) this.#isRead = true;
-    else this.#position = Math.max(this.#position, Math.floor(offset / PAGE_BYTES));
+    if (this.#isRead) return;
+    const number = await this.#file.dataFrom(this.#position);
+    if (number === undefined) this.#isRead = true;
+    else this.#position = Math.max(this.#position, number);
   }
 }

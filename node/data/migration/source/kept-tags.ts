@@ -58,7 +58,10 @@ export class KeptTags {
       if (batch.pages[index] !== number) continue;
       this.#tagger!(number, page, this.#own);
       const from = index * PAGE_TAG_SIZE_BYTES;
-      return this.#own.compare(batch.tags, from, from + PAGE_TAG_SIZE_BYTES) === 0;
+      // For so few bytes, a loop is faster than `Buffer.compare`.
+      for (let at = 0; at < PAGE_TAG_SIZE_BYTES; at++)
+        if (this.#own[at] !== batch.tags[from + at]) return false;
+      return true;
     }
     return false;
   }

@@ -8,9 +8,10 @@ import { mkdtempSync, readFileSync, rmSync, writeFileSync } from "node:fs";
 import { open } from "node:fs/promises";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
-import { afterAll, describe, expect, it } from "vitest";
+import { afterAll, describe, expect, it, onTestFinished } from "vitest";
 import { MemoryFile } from "../../../../node/data/domains/copies/kept-memory.ts";
 import { KeptPages } from "../../../../node/data/migration/destination/kept-pages.ts";
+import { KeptReader } from "../../../../node/data/migration/destination/kept-reader.ts";
 import { KeptWindow } from "../../../../node/data/migration/destination/kept-window.ts";
 import { nativeTagger, portableTagger } from "../../../../node/data/migration/page-tag.ts";
 import { KeptTags } from "../../../../node/data/migration/source/kept-tags.ts";
@@ -25,6 +26,7 @@ import { PAGE_BYTES, SECTOR_BYTES } from "../../../../node/test-guest/layout.ts"
 import { MemoryEncoder } from "../../../../node/test-guest/memory-stream.ts";
 import { WasmExtents } from "../../../../node/test-guest/stream-extents.ts";
 import { TAGGED_PAGES_MAX } from "../../../../protocol/limits.ts";
+import { linuxCalls } from "../../../../storage/files/linux.ts";
 import { SEED, seeded } from "../../../seeded.ts";
 import { dataFrame } from "../../hypervisors/data-frame.ts";
 import { xlStream } from "../../hypervisors/xen/xl-streams.ts";
@@ -109,7 +111,8 @@ describe("a returning domain", () => {
     const [far, page] = [2 ** 26, randomBytes(PAGE_BYTES)];
     await file.write(Buffer.alloc((TAGGED_PAGES_MAX + 300) * PAGE_BYTES, 1));
     await file.write(page, 0, PAGE_BYTES, far * PAGE_BYTES);
-    const window = new KeptWindow(file, portableTagger(Buffer.alloc(16)));
+    const reader = await KeptReader.open(join(folder, "large"));
+    const window = new KeptWindow(reader, portableTagger(Buffer.alloc(16)));
     let reads = 0;
     const tagged = async (): Promise<number[]> => {
       const numbers: number[] = [];
@@ -122,7 +125,42 @@ describe("a returning domain", () => {
     expect((await tagged()).slice(-2)).toEqual([TAGGED_PAGES_MAX + 299, far]);
     expect(page.equals(window.page(far)!)).toBe(true);
     expect(reads).toBeLessThan(40);
+    await reader.close();
     await file.close();
+  });
+
+  it("has its kept pages read past the page cache", async () => {
+    // The temporary folder may be in memory.
+    const onDisk = mkdtempSync("/var/tmp/sojourn-kept-");
+    onTestFinished(() => rmSync(onDisk, { recursive: true }));
+    const [path, memory] = [join(onDisk, "memory"), randomBytes(2500 * PAGE_BYTES)];
+    const [file, whole] = [await open(path, "w+"), { offset: 0, length: memory.length }];
+    await file.writeFile(memory);
+    await file.datasync();
+    await linuxCalls()!.dropCachedLater(file.fd, whole);
+    const cachedCount = () => linuxCalls()!.cachedPages(file.fd, whole)!.filter(Boolean).length;
+    const [before, reader, pieces] = [cachedCount(), await KeptReader.open(path), [] as Buffer[]];
+    for (let piece = await reader.next(0); piece.count > 0; piece = await reader.next(0))
+      pieces.push(Buffer.from(piece.bytes.subarray(0, piece.count * PAGE_BYTES)));
+    await reader.close();
+    expect(Buffer.concat(pieces).equals(memory)).toBe(true);
+    expect(cachedCount()).toBeLessThanOrEqual(before);
+    await file.close();
+  });
+
+  it("has a page sent whose tag differs in any one byte", () => {
+    const [tags, page] = [new KeptTags(), randomBytes(PAGE_BYTES)];
+    const tagger = portableTagger(tags.ask().key);
+    for (let number = 0; number <= 16; number++) {
+      const tag = Buffer.alloc(16);
+      tagger(number, page, tag);
+      tags.add({
+        type: "page-tags",
+        pages: [number],
+        tags: tag.map((byte, at) => byte ^ Number(at === number)),
+      });
+      expect(tags.has(number, page)).toBe(number === 16);
+    }
   });
 
   it("has no page left out because of an earlier answer when the destination is asked again", async () => {
