@@ -15,12 +15,24 @@ const TRIES = 5;
  */
 const SLOWNESS_MIN = 3;
 
-let known: number | undefined;
+/** A slow result may come from a busy moment, so it is checked again after a pause that grows each time. */
+const RECHECK = { firstMs: 100, factor: 4 };
 
-/** Returns how many times slower this host's processor is than the reference; 1 if it is about as fast. Measures once. */
-export function coreSlowness(): number {
-  known ??= slownessOf(fastestMs());
-  return known;
+/** Returns how many times slower this host's processor is than the reference; 1 if it is about as fast. */
+export const coreSlowness: () => number = leastSlowness(fastestMs, () => performance.now());
+
+/** Returns a function that gives the least slowness so far. It measures when it is called and a check is due. */
+export function leastSlowness(measureMs: () => number, nowMs: () => number): () => number {
+  let least = Number.POSITIVE_INFINITY;
+  let dueMs = 0;
+  let pauseMs = RECHECK.firstMs;
+  return () => {
+    if (least === 1 || nowMs() < dueMs) return least;
+    least = Math.min(least, slownessOf(measureMs()));
+    dueMs = nowMs() + pauseMs;
+    pauseMs *= RECHECK.factor;
+    return least;
+  };
 }
 
 export function slownessOf(tookMs: number): number {
