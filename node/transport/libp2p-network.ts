@@ -138,7 +138,7 @@ export class Libp2pNetwork implements KeyedNetwork {
     this.#paths = new NarrowPaths(log, (address) => this.#carriesLarge(address));
     this.#ownAddresses = new OwnAddresses(this.self, options.announce, options.outerAddress);
     this.#addressWatch = new AddressWatch({
-      addresses: () => this.addresses(),
+      addresses: () => this.#ownAddresses.refreshed(),
       connections: () => this.#connections.values(),
       onChange: (addresses) => {
         log.info("this host's addresses changed", { role: options.role, addresses });

@@ -6,7 +6,7 @@
  */
 
 import { readFileSync } from "node:fs";
-import { isIPv4 } from "node:net";
+import { isIPv4, isIPv6 } from "node:net";
 import { networkInterfaces } from "node:os";
 import { join } from "node:path";
 import type { Listener } from "@libp2p/interface";
@@ -36,6 +36,7 @@ export class OwnAddresses {
   readonly #self: string;
   readonly #listeners: Listener[] = [];
   readonly #outer: OuterAddress | undefined;
+  #listened: readonly string[] | undefined;
 
   /** `announced`: multiaddrs that the administrator has set. They are used as they are, in their order. */
   constructor(self: string, announced: readonly string[] | undefined, outer?: OuterAddress) {
@@ -47,18 +48,32 @@ export class OwnAddresses {
   /** Call this with every listener that has begun to listen. */
   listening(listener: Listener): void {
     this.#listeners.push(listener);
+    this.#listened = undefined;
+  }
+
+  /** Like `all`, but asks the kernel again. That takes milliseconds on a host with many guests' cards. */
+  refreshed(): readonly string[] {
+    this.#listened = undefined;
+    return this.all();
   }
 
   /**
-   * Returns the multiaddrs at which other hosts can dial this one, best first, each with this host's id. They follow
-   * the changes of the host's networks.
+   * Returns the multiaddrs at which other hosts can dial this one, best first, each with this host's id. A change
+   * of the host's networks shows after `refreshed`.
    *
    * libp2p has such a list, too, but leaves out public addresses until another host has confirmed them.
    */
   all(): readonly string[] {
-    const listened = this.#listeners.flatMap((listener) => listener.getAddrs());
-    const own = this.#announced ?? withOuter(inOrder(listened, ranksNow()).map(String), this.#outer?.());
+    this.#listened ??= this.#announced === undefined ? this.#look() : [];
+    const own = this.#announced ?? withOuter(this.#listened, this.#outer?.());
     return own.map((address) => named(multiaddr(address), this.#self));
+  }
+
+  #look(): readonly string[] {
+    const listened = this.#listeners.flatMap((listener) => listener.getAddrs());
+    const ips = new Set(listened.map((address) => ipOf(address.toString())));
+    const ranks = ranksNow((ip) => ips.has(ip));
+    return inOrder(listened, ranks).map(String);
   }
 }
 
@@ -127,18 +142,20 @@ export function presentAddresses(): ReadonlySet<string> {
 
 /** The usable IPv6 addresses of this host's interfaces, best first. */
 export function ownIpv6Addresses(): string[] {
-  const usable = [...ranksNow()].filter(([ip, [way]]) => !isIPv4(ip) && way !== WAY.none);
+  const usable = [...ranksNow(isIPv6)].filter(([, [way]]) => way !== WAY.none);
   return usable.sort(([, one], [, other]) => compare(one, other)).map(([ip]) => ip);
 }
 
-function ranksNow(): Ranks {
+/** Ranks only the wanted addresses: each guest's card has a link-local one, and each rank costs a read of sysfs. */
+function ranksNow(isWanted: (ip: string) => boolean): Ranks {
   const known = Object.entries(networkInterfaces()).flatMap(([interfaceName, list = []]) =>
     list.map(({ address, family, internal: isInternal }, index): Known => {
       const isFurther = list.slice(0, index).some((earlier) => earlier.family === family);
       return { address, interfaceName, isInternal, isFurther };
     }),
   );
-  return ranksOf(known, { root: "/" });
+  const wanted = known.filter(({ address }) => isWanted(address));
+  return ranksOf(wanted, { root: "/" });
 }
 
 /** Ranks the addresses in `known`. Reads the routes and the IPv6 flags from `proc/net` under the folder `root`. */

@@ -6,7 +6,7 @@ import { join } from "node:path";
 import type { Listener } from "@libp2p/interface";
 import { multiaddr } from "@multiformats/multiaddr";
 import { afterEach, beforeEach, expect, test } from "vitest";
-import { inOrder, type Known, OwnAddresses, ranksOf } from "../../../node/transport/own-addresses.ts";
+import { inOrder, ipOf, type Known, OwnAddresses, ranksOf } from "../../../node/transport/own-addresses.ts";
 
 let root: string;
 beforeEach(() => {
@@ -90,4 +90,23 @@ test("a public address is announced, and one that was set by hand stays as it is
   const set = new OwnAddresses("12D3KooWPyVob25DnaKJ37kMJYCFt6DzBoD32H1Nr53VVY2Mzsjq", typed);
   set.listening(listener);
   expect(set.all().map((address) => address.split("/p2p/")[0])).toEqual(typed);
+});
+
+test("the kernel is asked again only for a refresh or a new listener, and the router's address is always new", () => {
+  let ip = "192.0.2.1";
+  let outer: string | undefined;
+  const listenerOn = (port: number) =>
+    ({ getAddrs: () => [multiaddr(`/ip4/${ip}/tcp/${port}`)] }) as unknown as Listener;
+  const own = new OwnAddresses(
+    "12D3KooWPyVob25DnaKJ37kMJYCFt6DzBoD32H1Nr53VVY2Mzsjq",
+    undefined,
+    () => outer,
+  );
+  own.listening(listenerOn(1));
+  expect(own.all().map(ipOf)).toEqual(["192.0.2.1"]);
+  [ip, outer] = ["192.0.2.2", "/ip4/198.51.100.1/tcp/9"];
+  expect(own.all().map(ipOf)).toEqual(["192.0.2.1", "198.51.100.1"]);
+  expect(own.refreshed().map(ipOf)).toEqual(["192.0.2.2", "198.51.100.1"]);
+  own.listening(listenerOn(2));
+  expect(own.all()).toHaveLength(3);
 });
