@@ -7,6 +7,7 @@ import { join } from "node:path";
 import { formatDuration } from "../../../node/cli/format.ts";
 import { messageOf } from "../../../protocol/errors.ts";
 import { StatusLine } from "../../harness/status-line.ts";
+import { pause } from "../../harness/waiting.ts";
 import { hostsOf } from "../../labs/tour/options.ts";
 import { type Dom0, type XenImages, xenImages } from "./dom0-image.ts";
 import { ensureFirmware, XEN_CACHE, xenPackages } from "./packages.ts";
@@ -20,6 +21,7 @@ import { hostsFor } from "./xl-guests.ts";
 
 /** For each guest, its host needs this much memory more than the guest has. */
 const GUEST_OVERHEAD_MIB = 76;
+const LAST_LOGS_MS = 40_000;
 
 async function main(): Promise<boolean> {
   const options = parseXenOptions(process.argv.slice(2));
@@ -39,7 +41,8 @@ async function main(): Promise<boolean> {
     process.exit(130);
   };
   process.once("SIGINT", () => void end());
-  process.once("SIGTERM", () => void end());
+  // The gate ends a step in this way when its time is over. Only the hosts' logs can say why it was late.
+  process.once("SIGTERM", () => void Promise.race([started?.complain(), pause(LAST_LOGS_MS)]).finally(end));
   const cluster = await XenCluster.start(hostsOf(options), {
     images,
     firstImages,

@@ -72,15 +72,22 @@ const END = /^([\s\S]*?)\n?=(\d+)\n$/;
 const CPU = "max,family=21,model=2,stepping=0,-smap,-xsave,-xsaveopt,-avx,-avx2,-f16c,-pku,-mpx";
 /**
  * A PVH dom0 needs an IOMMU for its devices. It also needs a time stamp counter that Xen trusts: otherwise Xen emulates
- * `rdtscp`, which QEMU reports to it as another instruction. Each timer interrupt and each cleared page costs such a dom0
- * much, so it gets fewer of them.
+ * `rdtscp`, which QEMU reports to it as another instruction.
  */
 const PVH = {
   machine: ["-machine", "q35", "-device", "intel-iommu,intremap=on"],
   cpu: ",+invtsc,x-force-features=on",
   device: ",disable-legacy=on,iommu_platform=on",
-  xen: ["dom0=pvh", "iommu=no-sharept", "timer_slop=10000000"],
-  linux: ["transparent_hugepage=never", "init_on_alloc=0", "nowatchdog"],
+  xen: ["dom0=pvh", "iommu=no-sharept"],
+  linux: ["transparent_hugepage=never"],
+};
+/**
+ * At each switch between domains or processes, QEMU forgets where their translated code is. So timers fire together, and
+ * what runs is seldom preempted. Hosts that count instructions measure latencies, and keep the defaults.
+ */
+const FEW_SWITCHES = {
+  xen: ["timer_slop=20000000", "sched_ratelimit_us=10000"],
+  linux: ["preempt=none", "init_on_alloc=0", "nowatchdog"],
 };
 
 export class XenHost {
@@ -264,8 +271,9 @@ export class XenHost {
     const pvh = this.#options.hasPvhDom0 ? PVH : { machine: [], cpu: "", device: "", xen: [], linux: [] };
     const mac = (kind: string): string => `52:54:00:${kind}:00:0${number}`;
     const cpu = [CPU + pvh.cpu, ...(this.#options.lacks ?? []).map((feature) => `-${feature}`)].join();
-    const xen = [...this.#xenArguments(), ...pvh.xen];
-    const linux = [...this.#linuxArguments(), ...pvh.linux];
+    const tuning = countsInstructions || isPlain ? { xen: [], linux: [] } : FEW_SWITCHES;
+    const xen = [...this.#xenArguments(), ...pvh.xen, ...tuning.xen];
+    const linux = [...this.#linuxArguments(), ...pvh.linux, ...tuning.linux];
     const drive = (id: string, file: string, more: string): string[] => [
       ...["-drive", `if=none,id=${id},file=${file},format=raw${more}`],
       ...["-device", `virtio-blk-pci,drive=${id}${pvh.device}`],

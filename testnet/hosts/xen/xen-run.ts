@@ -24,6 +24,7 @@ import type { GuestType, XenRunOptions } from "./xen-options.ts";
 import { bytesAllowed, type XenBreak, type XenHop } from "./xen-report.ts";
 
 const POLL_MS = 1000;
+const STEP_MIB = 32;
 /** The time limit for a guest's boot and for its answers. On a busy emulated host, a boot takes minutes. */
 const GUEST_TIMEOUT_MS = 900_000;
 const WINDOW_TIMEOUT_MS = 60_000;
@@ -503,9 +504,11 @@ export class XenRun {
   }
 }
 
-/** Describes a migration's step. The text changes once for each pass over the memory. */
-function stepOf({ phase, memoryPass }: MigrationSummary): string {
-  if (memoryPass === undefined) return phase;
+/** Describes a migration's step. The text changes often enough to tell a slow migration from a stuck one. */
+function stepOf({ phase, memoryPass, memoryBytes, connected }: MigrationSummary): string {
+  if (!connected) return `${phase}, not connected`;
+  const sentMib = Math.floor(memoryBytes / 2 ** 20 / STEP_MIB) * STEP_MIB;
+  if (memoryPass === undefined) return phase === "memory-copy" ? `${phase}, ${sentMib} MiB sent` : phase;
   const { number, cpuShare } = memoryPass;
   const slowed = cpuShare === undefined ? "" : `, guest slowed to ${Math.round(cpuShare * 100)} %`;
   return `${phase}, memory pass ${number}${slowed}`;
