@@ -16,7 +16,7 @@ shift || true
 [ $# -gt 0 ] || set -- "npm run tour" "npm test" "npm run qemu"
 
 ROOT=${KEEP:-$(mktemp -d)}
-[ -n "${KEEP-}" ] || trap 'umount -l "$ROOT"/{proc,dev,tmp}; rm -rf --one-file-system "$ROOT"' EXIT
+[ -n "${KEEP-}" ] || trap 'umount -l "$ROOT"/{proc,sys,dev,tmp}; rm -rf --one-file-system "$ROOT"' EXIT
 # mktemp makes a folder for root alone.
 chmod 755 "$ROOT"
 if [ ! -e "$ROOT/etc/debian_version" ]; then
@@ -24,6 +24,7 @@ if [ ! -e "$ROOT/etc/debian_version" ]; then
   rm "$ROOT.log"
 fi
 mount -t proc none "$ROOT/proc"
+mount -t sysfs -o ro none "$ROOT/sys"
 mount --rbind /dev "$ROOT/dev"
 mount -t tmpfs none "$ROOT/tmp"
 
