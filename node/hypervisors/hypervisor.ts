@@ -158,7 +158,10 @@ export interface OutgoingMemory {
    * once the disks' dirty blocks have been read. Some hypervisors hold back the last memory until then.
    */
   ended(): Promise<number>;
-  /** After or during `freeze`: lets the VM run on here. The stream continues with further passes. */
+  /**
+   * After or during `freeze`: lets the VM run on here. The stream continues with further passes. This must not wait for
+   * the stream's reader, which may be waiting for a link that is dialled only after the thaw.
+   */
   thaw(): Promise<void>;
   /**
    * Ends the stream. A running VM keeps running. A frozen one stays frozen; with `mayRun` it may also run on, because

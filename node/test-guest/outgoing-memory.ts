@@ -14,6 +14,9 @@ export class WasmOutgoingMemory implements OutgoingMemory {
   readonly extents = new WasmExtents();
   readonly #control: ControlConnection;
   readonly #socket: Socket;
+  readonly #chunks: AsyncIterator<Uint8Array>;
+  /** Reads that `thaw` has begun, and whose chunks `stream` has not given yet. */
+  readonly #readAhead: Promise<IteratorResult<Uint8Array>>[] = [];
   readonly #listeners: ((pass: MemoryPass) => void)[] = [];
   #lastPass: MemoryPass | undefined;
   #givenBytes = 0;
@@ -25,6 +28,7 @@ export class WasmOutgoingMemory implements OutgoingMemory {
   private constructor(control: ControlConnection, socket: Socket) {
     this.#control = control;
     this.#socket = socket;
+    this.#chunks = socket.iterator({ destroyOnReturn: false });
     this.stream = this.#read();
     this.#ended.promise.catch(() => {});
     control.onEvent((event) => this.#event(event));
@@ -69,7 +73,14 @@ export class WasmOutgoingMemory implements OutgoingMemory {
   }
 
   async thaw(): Promise<void> {
-    await this.#control.request({ op: "thaw" });
+    // The guest runs on only when it has written its last memory, and without a link the stream's reader takes none.
+    const thawed = this.#control.request({ op: "thaw" }).then(() => ({ done: true }));
+    for (let isDone = false; !isDone; ) {
+      const coming = this.#chunks.next();
+      this.#readAhead.push(coming);
+      isDone = (await Promise.race([thawed, coming])).done === true;
+    }
+    await thawed;
     this.#totalBytes = undefined;
     this.#ended = Promise.withResolvers();
     this.#ended.promise.catch(() => {});
@@ -85,10 +96,12 @@ export class WasmOutgoingMemory implements OutgoingMemory {
 
   async *#read(): AsyncGenerator<Uint8Array> {
     try {
-      for await (const chunk of this.#socket.iterator({ destroyOnReturn: false })) {
-        this.#givenBytes += (chunk as Uint8Array).length;
+      for (;;) {
+        const next = await (this.#readAhead.shift() ?? this.#chunks.next());
+        if (next.done === true) return;
+        this.#givenBytes += next.value.length;
         this.#checkEnded();
-        yield chunk as Uint8Array;
+        yield next.value;
       }
     } catch (error) {
       if (!this.#cancelled) throw error;

@@ -296,6 +296,19 @@ export function describeHypervisor(name: string, makeFixture: () => Promise<Hype
       await runsAtTarget({ outgoing, incoming, pumped });
     });
 
+    it("a thaw does not wait for a reader that has stopped in the first pass", async () => {
+      await startWorking();
+      const outgoing = await source.migrateOut(id, WITH_CACHE);
+      outgoing.freeze().catch(() => {});
+      await outgoing.thaw();
+      await runsOn();
+      const incoming = await target.migrateIn(fixture.spec);
+      const pumped = pump(outgoing, incoming);
+      await freezeWhenReady(outgoing);
+      await incoming.loaded(await outgoing.ended());
+      await runsAtTarget({ outgoing, incoming, pumped });
+    });
+
     it("the target accepts more memory if the source was thawed after all memory had been loaded", async () => {
       await startWorking();
       const { outgoing, incoming, pumped } = await begin();
