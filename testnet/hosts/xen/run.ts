@@ -41,7 +41,7 @@ async function main(): Promise<boolean> {
     process.exit(130);
   };
   process.once("SIGINT", () => void end());
-  // The gate ends a step in this way when its time is over. Only the hosts' logs can say why it was late.
+  // The logs say why a run is late. They are lost if the hosts get the signal too, as they do from the gate.
   process.once("SIGTERM", () => void Promise.race([started?.complain(), pause(LAST_LOGS_MS)]).finally(end));
   const cluster = await XenCluster.start(hostsOf(options), {
     images,
