@@ -21,8 +21,6 @@ export interface Receiver {
    */
   received(bytes: Buffer, length: number): void;
   readonly receivesPayload: boolean;
-  /** Called after each read. Returns the memory for the next one; undefined for the usual buffer. */
-  room?(): Buffer | undefined;
 }
 
 type SocketWithHandle = { _handle?: object | null };
@@ -53,7 +51,7 @@ export function receiveFrom(
       buffer: (): Buffer => {
         if (!receiver.receivesPayload) return small;
         large ??= Buffer.allocUnsafeSlow(staticBufferSizeBytes);
-        return receiver.room?.() ?? large;
+        return large;
       },
       callback: (length: number, bytes: Uint8Array): boolean => {
         receiver.received(bytes as Buffer, length);

@@ -4,18 +4,29 @@ import { mkdtempSync, rmSync } from "node:fs";
 import { connect, createServer, type Socket } from "node:net";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
-import { setImmediate } from "node:timers/promises";
-import { afterEach, beforeEach, describe, expect, it, onTestFinished, vi } from "vitest";
+import { setImmediate, setTimeout } from "node:timers/promises";
+import { afterEach, beforeEach, describe, expect, it } from "vitest";
 import { freeFrame, lasting } from "../../../../node/hypervisors/frame-buffers.ts";
 import { MemoryPieces } from "../../../../node/hypervisors/qemu/memory-pieces.ts";
 import { QemuExtents } from "../../../../node/hypervisors/qemu/stream-extents.ts";
 import { FrameReader } from "../../../../node/hypervisors/stream-frames.ts";
-import { LONG_CHUNK_SIZE_MAX, MEMORY_CHUNK_SIZE_MAX } from "../../../../protocol/limits.ts";
+import { enlargeWriteBuffer } from "../../../../node/system/write-buffer.ts";
+import {
+  LONG_CHUNK_SIZE_MAX,
+  MEMORY_CHUNK_SIZE_MAX,
+  WIDE_DATA_SIZE_MAX,
+} from "../../../../protocol/limits.ts";
 import { recordedQemuStream } from "../recorded-streams.ts";
 import { qemuStreamOf } from "./made-stream.ts";
 
 const STREAM = recordedQemuStream("10");
 const PIECE_BYTES = 3000;
+
+async function restOf(reader: AsyncIterable<Uint8Array>) {
+  const frames: Uint8Array[] = [];
+  for await (const frame of reader) frames.push(frame);
+  return frames;
+}
 
 describe("QEMU's memory stream in frames", () => {
   let nowMs: () => number;
@@ -64,27 +75,23 @@ describe("QEMU's memory stream in frames", () => {
   });
 
   /** Gives 40 MiB of a first pass, and a second one, to `pieces`. Returns the frames' lengths by pass. */
-  async function lengthsOfPasses(secondPages = 1024): Promise<{ first: number[]; second: number[] }> {
+  async function lengthsOfPasses(secondPages = 1536): Promise<{ first: number[]; second: number[] }> {
     const page = Buffer.alloc(4096, 7);
     const passes = [10_240, secondPages].map((count) =>
       Array.from({ length: count }, (_, number) => ({ number, page })),
     );
     const stream = qemuStreamOf(passes.flat());
-    // Without a turn of the event loop in between, no timer can end a frame early.
-    for (let from = 0; from < stream.length; from += 130_000) {
-      const read = stream.subarray(from, from + 130_000);
-      pieces.received(read, read.length);
-    }
-    qemu.end();
-    const frames: Uint8Array[] = [];
-    for await (const frame of pieces.frames()) frames.push(frame);
+    // The pump then finds enough in the socket, however busy this process is.
+    enlargeWriteBuffer(qemu, 8 << 20);
+    qemu.end(stream);
+    const frames = await restOf(pieces.frames());
     const all = Buffer.concat(frames);
     expect(dataIn(all).equals(stream)).toBe(true);
     expect(new QemuExtents().push(all).every(({ length }) => length === 4096)).toBe(true);
     const lengths = { first: [] as number[], second: [] as number[] };
     let offset = 0;
     for (const { length } of frames) {
-      lengths[offset < 41 << 20 ? "first" : "second"].push(length);
+      lengths[offset < 40.1 * 2 ** 20 ? "first" : "second"].push(length);
       offset += length;
     }
     return lengths;
@@ -92,70 +99,56 @@ describe("QEMU's memory stream in frames", () => {
 
   it("a fast first pass has long frames, and a short later pass has short ones", async () => {
     const { first, second } = await lengthsOfPasses();
-    expect(Math.max(...first)).toBeGreaterThan(3 * MEMORY_CHUNK_SIZE_MAX);
-    expect(Math.max(...first)).toBeLessThanOrEqual(LONG_CHUNK_SIZE_MAX);
+    expect(Math.max(...first)).toBeGreaterThan(LONG_CHUNK_SIZE_MAX);
+    expect(Math.max(...first)).toBeLessThanOrEqual(WIDE_DATA_SIZE_MAX);
     expect(Math.max(...second)).toBeLessThanOrEqual(MEMORY_CHUNK_SIZE_MAX);
   });
 
-  it("reads that go straight into a frame keep their bytes, also after a short read or a silence", async () => {
-    const stream = qemuStreamOf(
-      Array.from({ length: 9000 }, (_, number) => ({ number, page: randomBytes(4096) })),
-    );
+  const randomStream = (pages: number) =>
+    qemuStreamOf(Array.from({ length: pages }, (_, number) => ({ number, page: randomBytes(4096) })));
+
+  it("a silence holds no whole page back, and the bytes keep their order as the pump stops and begins", async () => {
+    const stream = randomStream(7000);
     const reader = pieces.frames();
     const frames: Uint8Array[] = [];
-    let straightBytes = 0;
-    const abandonedBytes: number[] = [];
-    for (let from = 0, count = 1; from < stream.length; count++) {
-      const room = pieces.room();
-      // The timer ends the frame, although the next read has its place in it already.
-      const endsEarly = count % 23 === 0 && (room?.byteOffset ?? 0) > 8192;
-      if (endsEarly)
-        while ((pieces.room()?.byteOffset ?? 0) > 8192) {
-          const frame: Uint8Array = (await reader.next()).value;
-          frames.push(lasting(frame));
-          freeFrame(frame);
-        }
-      expect(room?.length).not.toBe(0);
-      const target = room ?? Buffer.alloc(130_000);
-      const length = stream.copy(target, 0, from, from + (count % 31 === 0 ? 100 : 130_000));
-      pieces.received(target, length);
-      if (endsEarly) abandonedBytes.push(target.length);
-      from += length;
-      if (room !== undefined) straightBytes += length;
+    let [written, read] = [0, 0];
+    let next = reader.next();
+    for (const [turn, bytes] of [9e6, 100, 5000, 3e6, 130_000, 1, 5e6, 4104, 7e6].entries()) {
+      qemu.write(stream.subarray(written, (written += bytes)));
+      for (; written - read >= 4096; next = reader.next()) {
+        const frame: Uint8Array = (await next).value;
+        expect(frame.buffer.byteLength).toBeLessThanOrEqual(Math.max(Buffer.poolSize, 3 * frame.length));
+        frames.push(lasting(frame));
+        read += frame.length - 5;
+        freeFrame(frame);
+      }
+      // The silence is the input here: it outlasts the pump's wait.
+      if (turn % 2 === 0) await setTimeout(120);
     }
-    qemu.end();
-    for await (const frame of reader) frames.push(frame);
+    qemu.end(stream.subarray(written));
+    frames.push((await next).value, ...(await restOf(reader)));
     expect(dataIn(Buffer.concat(frames)).equals(stream)).toBe(true);
-    expect(straightBytes).toBeGreaterThan(8 << 20);
-    // The buffer of such a frame is freed after that read.
-    expect(new Set(abandonedBytes)).toEqual(new Set([0]));
   });
 
-  it("a frame ends at a silence, but not if the next read has only waited for this process", async () => {
-    vi.useFakeTimers({ toFake: ["setTimeout"] });
-    onTestFinished(() => void vi.useRealTimers());
-    const page = Buffer.alloc(4096, 7);
-    const stream = qemuStreamOf(Array.from({ length: 3000 }, (_, number) => ({ number, page })));
+  it("a stream that is destroyed while the pump reads ends, and QEMU notices", async () => {
+    const stream = randomStream(8000);
+    const closed = new Promise((resolve) => qemu.on("error", () => {}).once("close", resolve));
+    qemu.write(stream);
+    const reader = pieces.frames();
     const frames: Uint8Array[] = [];
-    void (async () => {
-      for await (const frame of pieces.frames()) frames.push(frame);
-    })();
-    let from = 0;
-    const read = () => pieces.received(stream.subarray(from, (from += 50_000)), 50_000);
-    while (pieces.room() === undefined) read();
-    await setImmediate();
-    const before = frames.length;
-    vi.runOnlyPendingTimers();
-    read();
-    await setImmediate();
-    expect(frames.length).toBe(before);
-    vi.runOnlyPendingTimers();
-    await setImmediate();
-    expect(frames.length).toBe(before + 1);
+    while ((frames.at(-1)?.length ?? 0) <= MEMORY_CHUNK_SIZE_MAX) frames.push((await reader.next()).value);
+    const rest = restOf(reader);
+    pieces.destroy();
+    const data = dataIn(Buffer.concat([...frames, ...(await rest)]));
+    expect(data.length).toBeLessThan(stream.length);
+    expect(data.equals(stream.subarray(0, data.length))).toBe(true);
+    await closed;
   });
 
-  it("a long later pass has long frames too", async () => {
-    expect(Math.max(...(await lengthsOfPasses(4096)).second)).toBeGreaterThan(3 * MEMORY_CHUNK_SIZE_MAX);
+  it("a long later pass has long frames too, but shorter ones", async () => {
+    const longest = Math.max(...(await lengthsOfPasses(8192)).second);
+    expect(longest).toBeGreaterThan(MEMORY_CHUNK_SIZE_MAX);
+    expect(longest).toBeLessThanOrEqual(LONG_CHUNK_SIZE_MAX);
   });
 
   it("a slow stream has short frames", async () => {
