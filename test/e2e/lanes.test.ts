@@ -6,6 +6,7 @@ import { join } from "node:path";
 import { expect, test } from "vitest";
 import { formatReport } from "../../node/cli/migrate.ts";
 import { LAYERS_PROTOCOL, POINTS_PROTOCOL, RESTORE_PROTOCOL } from "../../protocol/limits.ts";
+import { busyImage, makeRound, untilBooted } from "../../testnet/bench/busy-guest.ts";
 import type { ClusterHost } from "../../testnet/harness/cluster.ts";
 import { guestIsFilled } from "../../testnet/harness/guest.ts";
 import { isInstalled } from "../../testnet/harness/is-installed.ts";
@@ -75,6 +76,27 @@ test("a stalled lane holds up neither a cancel nor the daemon's exit", async () 
   await beta.restart();
   await expectUnharmed(alpha, "db");
   await alpha.call("destroy", { domain: "db" });
+});
+
+test.runIf(CAN_RUN_QEMU)("QEMU's memory survives a cancel and a cut lane within a long pass", async () => {
+  const work = { hotBytes: 300 * MIB, bytesPerSecond: 0, changes: "page" } as const;
+  const { image, memoryBytes } = await busyImage(cluster.folder, work);
+  const vm = { name: "large", memoryBytes, config: "{}", vbds: [{ name: "root", image }] };
+  const { domain } = await alpha.call("create", { ...vm, hypervisor: "qemu" });
+  await untilBooted(join(alpha.runDir, domain, "console.log"));
+  const cancelled = new FaultLog(alpha);
+  // The pump begins after 64 of QEMU's writes.
+  await alpha.call("arm-fault", { point: "lane-sending", action: "stall:600000:70" });
+  const moving = alpha.call("migrate", { domain, to: "beta" }).catch((error: unknown) => error);
+  await cancelled.fired("lane-sending");
+  await alpha.call("cancel", { domain });
+  expect(await moving).toBeInstanceOf(Error);
+  const cut = new FaultLog(alpha);
+  await alpha.call("arm-fault", { point: "lane-sending", action: "throw:70" });
+  await alpha.call("migrate", { domain, to: "beta" });
+  await cut.laneLost();
+  await makeRound(join(beta.runDir, domain, "console.log"));
+  await beta.call("destroy", { domain });
 });
 
 test.runIf(CAN_RUN_QEMU && isInstalled("qemu-img"))("a base image travels on lanes", async () => {

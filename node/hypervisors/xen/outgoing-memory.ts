@@ -218,7 +218,8 @@ export class XenOutgoingMemory implements OutgoingMemory {
     let isTooLong = false;
     this.#reportedPass = 1;
     try {
-      const written = withTheirScript(migrate.stream.iterator({ destroyOnReturn: false }));
+      // A suspended guest waits less for short pieces, because the hosts work on them side by side.
+      const written = withTheirScript(migrate.pieces(() => !maySuspend()));
       for await (const data of this.#uncappedInSilence(written, maySuspend)) {
         const needed = reader.push(data);
         const bytes = needed.length === 1 ? needed[0]! : Buffer.concat(needed);

@@ -4,11 +4,12 @@
  * xl-handshake.ts.
  */
 
-import { constants, openSync } from "node:fs";
+import { constants, openSync, readSync } from "node:fs";
 import { open } from "node:fs/promises";
 import { Socket } from "node:net";
-import type { Readable } from "node:stream";
+import { MEMORY_CHUNK_SIZE_MAX } from "../../../protocol/limits.ts";
 import { type Child, startChild } from "../../system/child-process.ts";
+import { descriptorOf } from "../../system/descriptors.ts";
 import { killQuietly } from "../../system/process-start.ts";
 import { adminPath } from "../../system/run.ts";
 import { enlargeWriteBuffer } from "../../system/write-buffer.ts";
@@ -37,16 +38,18 @@ const TRANSPORT = [
 ].join("; ");
 /** A larger pipe would be faster, but a suspended guest waits for all that is in it. */
 const PIPE_BYTES = 256 << 10;
+/** Leaves room in one message for what the reader has held back: a part of a page, or a record's page numbers. */
+const LONG_PIECE_BYTES = MEMORY_CHUNK_SIZE_MAX - (12 << 10);
 
 export class XlMigrate {
   readonly pid: number;
   /** Where this process's part of the log begins. */
   readonly logFrom: number;
-  readonly stream: Readable;
+  readonly stream: Socket;
   readonly #exited: Promise<void>;
   readonly #orders: Socket | undefined;
 
-  private constructor(child: Child, logFrom: number, stream: Readable, exited: Promise<void>) {
+  private constructor(child: Child, logFrom: number, stream: Socket, exited: Promise<void>) {
     this.pid = child.pid;
     this.#orders = child.stdio[ORDERS_FD] as Socket | undefined;
     this.logFrom = logFrom;
@@ -106,6 +109,15 @@ export class XlMigrate {
     stream.off("readable", resolve);
   }
 
+  /**
+   * Yields the stream. Node reads only 64 KiB at a time, and each piece becomes a message, which costs about the same
+   * whatever its size is. So while `wantsLong`, a piece also has what waits in the pipe.
+   */
+  async *pieces(wantsLong: () => boolean): AsyncGenerator<Uint8Array> {
+    for await (const read of this.stream.iterator({ destroyOnReturn: false }))
+      yield wantsLong() ? withWaiting(read, this.stream) : read;
+  }
+
   /** Closes the stream: xl fails, and resumes the guest if it had suspended it. */
   async abandon(): Promise<void> {
     this.stream.destroy();
@@ -121,8 +133,22 @@ export class XlMigrate {
   }
 }
 
+/** Appends to `read` what the kernel has of the stream, without waiting. */
+function withWaiting(read: Buffer, stream: Socket): Buffer {
+  // What Node has buffered comes first.
+  if (stream.readableLength > 0 || read.length >= LONG_PIECE_BYTES) return read;
+  const piece = Buffer.allocUnsafeSlow(LONG_PIECE_BYTES);
+  try {
+    const length = readSync(descriptorOf(stream), piece.subarray(read.length));
+    return piece.subarray(0, read.copy(piece) + length);
+  } catch {
+    // Nothing waits, or the stream is over. Node's own reading finds out which.
+    return read;
+  }
+}
+
 /** Returns xl's stream, which is empty if xl has failed to start the transport command. Closing it ends that command. */
-async function streamOf(socket: Socket): Promise<Readable> {
+async function streamOf(socket: Socket): Promise<Socket> {
   // The command may end at any time. The reader of the stream notices that.
   socket.on("error", () => undefined);
   const said = socket.iterator({ destroyOnReturn: false });

@@ -1,6 +1,5 @@
 import { randomBytes } from "node:crypto";
-import { fstatSync } from "node:fs";
-import type { Socket } from "node:net";
+import { fstatSync, writeFileSync } from "node:fs";
 import { expect, it, onTestFinished } from "vitest";
 import { XlMigrate } from "../../../../node/hypervisors/xen/xl-migrate.ts";
 import { descriptorOf } from "../../../../node/system/descriptors.ts";
@@ -13,7 +12,7 @@ async function readWholeStream(hasPipe: boolean): Promise<{ xl: StandInXl; migra
   onTestFinished(() => xl.remove());
   const migrate = await XlMigrate.begin({ xl: xl.command, domid: 1, logPath: xl.logPath });
   let read = Buffer.alloc(0);
-  for await (const bytes of migrate.stream.iterator({ destroyOnReturn: false })) {
+  for await (const bytes of migrate.pieces(() => true)) {
     read = Buffer.concat([read, bytes]);
     if (read.length >= STREAM.length) break;
   }
@@ -23,7 +22,7 @@ async function readWholeStream(hasPipe: boolean): Promise<{ xl: StandInXl; migra
 
 it("xl's stream is read from xl's own pipe, and closing it ends an xl that has nothing more to write", async () => {
   const { xl, migrate } = await readWholeStream(true);
-  expect(fstatSync(descriptorOf(migrate.stream as Socket)).isFIFO()).toBe(true);
+  expect(fstatSync(descriptorOf(migrate.stream)).isFIFO()).toBe(true);
   expect(xl.running()).toHaveLength(1);
   await migrate.abandon();
   expect(xl.running()).toEqual([]);
@@ -31,6 +30,19 @@ it("xl's stream is read from xl's own pipe, and closing it ends an xl that has n
 
 it("xl's stream is copied if its pipe cannot be opened", async () => {
   const { migrate } = await readWholeStream(false);
+  await migrate.kill();
+});
+
+it.each([
+  [true, 200_000],
+  [false, 65_536],
+])("with long pieces wanted (%s), a piece has %i bytes of those in the pipe", async (wantsLong, bytes) => {
+  const xl = new StandInXl(Buffer.alloc(0));
+  onTestFinished(() => xl.remove());
+  const migrate = await XlMigrate.begin({ xl: xl.command, domid: 1, logPath: xl.logPath });
+  const first = migrate.pieces(() => wantsLong).next();
+  writeFileSync(`/proc/self/fd/${descriptorOf(migrate.stream)}`, STREAM.subarray(0, 200_000));
+  expect(STREAM.subarray(0, bytes).equals((await first).value)).toBe(true);
   await migrate.kill();
 });
 
