@@ -225,7 +225,8 @@ export class XenOutgoingMemory implements OutgoingMemory {
         const bytes = needed.length === 1 ? needed[0]! : Buffer.concat(needed);
         const frame = frames.take(bytes, reader.begunPageBytes);
         if (frame !== undefined) yield this.#give(frame);
-        if (reader.isWhole) break;
+        // A thaw may have come while the frame waited. The passes of this xl say nothing about the next one's.
+        if (reader.isWhole || !this.#isWanted(end)) break;
         const dirtyPages = reader.takeCount();
         if (dirtyPages !== undefined) migrate.order(await steering.orderAfter(dirtyPages));
         if (steering.hasBegun) continue;

@@ -30,6 +30,7 @@ describe("when the memory of a Xen domain is sent", () => {
   let reading: Promise<void>;
   /** The reader of the stream takes no data before this promise resolves. */
   let mayRead: Promise<void>;
+  let onFrame = (): void => {};
 
   beforeEach(async () => {
     mayRead = Promise.resolve();
@@ -65,6 +66,7 @@ describe("when the memory of a Xen domain is sent", () => {
   async function read(): Promise<void> {
     const frames = new FrameReader();
     for await (const bytes of outgoing.stream) {
+      onFrame();
       await mayRead;
       found.push(...outgoing.extents.push(bytes).map(({ length }) => length));
       for (const part of frames.push(bytes)) {
@@ -171,6 +173,24 @@ describe("when the memory of a Xen domain is sent", () => {
     await outgoing.cancel();
     await reading;
     expect(marks()).toEqual(["again", "whole"]);
+    expect(data().subarray(-STREAM.length).equals(STREAM)).toBe(true);
+  });
+
+  it("a Xen guest is thawed although nothing reads its stream, and the old stream reports no more passes", async () => {
+    await converged();
+    const { promise, resolve } = Promise.withResolvers<void>();
+    mayRead = promise;
+    const failed = expect(outgoing.freeze()).rejects.toThrow("resumed");
+    await new Promise<void>((resolve) => (onFrame = resolve));
+    await outgoing.thaw();
+    await failed;
+    expect(resumed).toBe(1);
+    resolve();
+    await converged();
+    expect(marks()).toEqual(["again"]);
+    await outgoing.freeze();
+    await outgoing.cancel();
+    await reading;
     expect(data().subarray(-STREAM.length).equals(STREAM)).toBe(true);
   });
 
