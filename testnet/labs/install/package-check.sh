@@ -94,6 +94,9 @@ fi
 build_released "$RELEASED"
 for suite in "$@"; do
   debootstrap --variant=minbase "$suite" "$PACKAGES/$suite" >"$PACKAGES/log" || { tail "$PACKAGES/log"; exit 1; }
+  # The check has no network, so what the package depends on has to be in apt's cache.
+  chroot "$PACKAGES/$suite" apt-get satisfy -qq --download-only --no-install-recommends \
+    "$(dpkg-deb --field "$PACKAGES/second.deb" Depends)" >/dev/null
   check "$PACKAGES/$suite" "$suite"
   rm -rf "${PACKAGES:?}/$suite"
 done
