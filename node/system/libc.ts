@@ -26,3 +26,14 @@ function load<Calls>(declare: (libc: Library, koffi: Koffi) => Calls): Calls | u
     return undefined;
   }
 }
+
+type OptionCalls = {
+  control(fd: number, command: number, value: number): number;
+  set(fd: number, level: number, name: number, value: ArrayBufferView, length: number): number;
+};
+
+/** Returns `fcntl` and `setsockopt`, which set the options of a pipe or a socket. */
+export const optionCalls: () => OptionCalls | undefined = systemCalls((libc) => ({
+  control: libc.func("int fcntl(int fd, int command, int value)"),
+  set: libc.func("int setsockopt(int fd, int level, int name, const void *value, uint32_t length)"),
+}));

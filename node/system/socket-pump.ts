@@ -6,7 +6,7 @@
 import { closeSync, read } from "node:fs";
 import type { Socket } from "node:net";
 import { descriptorOf } from "./descriptors.ts";
-import { systemCalls } from "./libc.ts";
+import { optionCalls } from "./libc.ts";
 
 const SOL_SOCKET = 1;
 const SO_RCVLOWAT = 18;
@@ -21,7 +21,7 @@ const O_NONBLOCK = 0o4000;
  * system cannot do this: Node's own reading then finds out which it was. The socket may be destroyed at any time.
  */
 export async function pump(socket: Socket, room: Uint8Array, waitMs: number): Promise<number> {
-  const calls = pumpCalls();
+  const calls = optionCalls();
   // Use a second descriptor: the number of a destroyed socket may belong to another file before the thread reads.
   const fd = calls?.control(descriptorOf(socket), F_DUPFD_CLOEXEC, 0) ?? -1;
   if (calls === undefined || fd < 0) return 0;
@@ -40,13 +40,3 @@ export async function pump(socket: Socket, room: Uint8Array, waitMs: number): Pr
     closeSync(fd);
   }
 }
-
-type PumpCalls = {
-  control(fd: number, command: number, value: number): number;
-  set(fd: number, level: number, name: number, value: ArrayBufferView, length: number): number;
-};
-
-const pumpCalls = systemCalls<PumpCalls>((libc) => ({
-  control: libc.func("int fcntl(int fd, int command, int value)"),
-  set: libc.func("int setsockopt(int fd, int level, int name, const void *value, uint32_t length)"),
-}));

@@ -2,7 +2,7 @@
 
 import type { Socket } from "node:net";
 import { descriptorOf } from "./descriptors.ts";
-import { systemCalls } from "./libc.ts";
+import { optionCalls } from "./libc.ts";
 
 const SOL_SOCKET = 1;
 const SO_SNDBUF = 7;
@@ -16,7 +16,7 @@ const BUFFER_BYTES = 1 << 20;
  * would take turns, and wake each other several times for each chunk. Does nothing if the system refuses.
  */
 export function enlargeWriteBuffer(socket: Socket, bytes = BUFFER_BYTES): void {
-  const calls = bufferCalls();
+  const calls = optionCalls();
   const fd = descriptorOf(socket);
   if (calls === undefined || calls.control(fd, F_SETPIPE_SZ, bytes) >= 0) return;
   const value = Int32Array.of(bytes);
@@ -24,13 +24,3 @@ export function enlargeWriteBuffer(socket: Socket, bytes = BUFFER_BYTES): void {
   if (calls.set(fd, SOL_SOCKET, SO_SNDBUFFORCE, value, value.byteLength) !== 0)
     calls.set(fd, SOL_SOCKET, SO_SNDBUF, value, value.byteLength);
 }
-
-type BufferCalls = {
-  control(fd: number, command: number, value: number): number;
-  set(fd: number, level: number, name: number, value: Int32Array, length: number): number;
-};
-
-const bufferCalls = systemCalls<BufferCalls>((libc) => ({
-  control: libc.func("int fcntl(int fd, int command, int value)"),
-  set: libc.func("int setsockopt(int fd, int level, int name, const void *value, uint32_t length)"),
-}));

@@ -135,7 +135,7 @@ export class XlMigrate {
 
 /** Appends to `read` what the kernel has of the stream, without waiting. */
 function withWaiting(read: Buffer, stream: Socket): Buffer {
-  // What Node has buffered comes first.
+  // A direct read would overtake the bytes in Node's buffer.
   if (stream.readableLength > 0 || read.length >= LONG_PIECE_BYTES) return read;
   const piece = Buffer.allocUnsafeSlow(LONG_PIECE_BYTES);
   try {
