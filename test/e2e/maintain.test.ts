@@ -262,7 +262,16 @@ describe.skipIf(!CAN_RUN)("rolling maintenance (needs root, nft and time namespa
     alpha.set("hold", true);
     await lab.type("alpha", "maintain alpha --yes --detach");
     await hookRuns();
+    // The files that the replication leaves on alpha must not keep the VMs from coming home.
+    await lab.type("beta", "protect web --on alpha --every 10s --keep 3");
+    await until(
+      "an older point",
+      async () => (await beta.host.call("points", { domain: "web" }))[0]?.kept?.[1],
+    );
     await lab.type("beta", "end replication web");
+    await until("left-over files", async () =>
+      (await alpha.host.call("left-over", {})).find(({ reason }) => reason.includes("replication")),
+    );
     alpha.set("hold", false);
     expect(await lab.type("beta", "maintain --follow")).toMatch(
       /done on alpha; web is no longer replicated to beta\.?\n/,

@@ -77,6 +77,14 @@ function isTiming({ what, found }: Finding): boolean {
 }
 
 /**
+ * Work on a VM at any host can leave files here, such as a recovery point whose replication was ended. They harm no VM
+ * that returns, and a lack of space is a finding of its own.
+ */
+function isLeftOver({ what }: Finding): boolean {
+  return what === "left over";
+}
+
+/**
  * Returns the problems whose subject has more of them than before, or worse ones. Texts do not decide, because they
  * hold versions and sizes. `isUpdated`: another version of Sojourn made the first report. A warning about a subject that
  * it did not examine says nothing about the maintenance.
@@ -97,6 +105,7 @@ export function newFindings(
     (finding) =>
       finding.state !== "ok" &&
       !isTiming(finding) &&
+      !isLeftOver(finding) &&
       !isKnown(finding) &&
       !isNewCheck(finding) &&
       countIn(after, finding) > countIn(before, finding),

@@ -137,6 +137,12 @@ test("after an update of Sojourn, a warning of a check that is new does not coun
   expect(newFindings([{ ...warning, state: "ok" }], [warning], { isUpdated: true })).toEqual([warning]);
 });
 
+test("left-over files are no new problem, but a lack of space is", () => {
+  const files = { what: "left over", state: "limited", found: "files of web that no VM uses, 108KiB" };
+  const space = { what: "space", state: "limited", found: "1MiB is free" };
+  expect(newFindings([], [files, space])).toEqual([space]);
+});
+
 test("only a lock that blocks a shutdown inhibits the reboot", () => {
   const locks = [
     ["sleep:shutdown", "backup", "it writes a tape", "block", 0, 41],
