@@ -13,10 +13,11 @@ import { median } from "../../harness/figures/statistics.ts";
 import { guestParts } from "../qemu/qemu-cluster.ts";
 import { breakAll, FAULT_NAMES, type FaultName, STEPS } from "./breaks.ts";
 import { cloudThereAndBack, startCloudGuests } from "./cloud-guests.ts";
+import { describeGuest } from "./guest-threads.ts";
 import { RELEASES, type Release, unpackLibvirt } from "./host-root.ts";
 import { afterLoss, byVirsh, byVotes, type Say, thereAndBack, whileOff } from "./journeys.ts";
 import { libvirtLacks } from "./libvirt-hosts.ts";
-import { LibvirtStage } from "./stage.ts";
+import { LibvirtStage, NAMES } from "./stage.ts";
 
 type Options = {
   debian: Release;
@@ -107,6 +108,8 @@ async function main(): Promise<void> {
     say("All checks passed.");
   } catch (error) {
     await complain(stage.cluster);
+    for (const host of NAMES)
+      for (const line of describeGuest(stage.libvirt, host, stage.name)) console.error(`${host}: ${line}`);
     throw error;
   } finally {
     await stage.stop();
