@@ -13,7 +13,7 @@ export type GateStep = Step & { lab?: LabName };
 
 /** `command` of a lab's step has only the lab's arguments. */
 type Row = readonly [name: string, minutes: number, command: string, shows: string];
-type More = Partial<Pick<Step, "needs" | "seeds" | "setup" | "hosts">> & { isNested?: boolean };
+type More = Partial<Pick<Step, "needs" | "seeds" | "setup" | "hosts" | "isNested">>;
 
 const LIMIT_FACTOR = { plain: 3, nested: 5 };
 /** A first run also downloads and builds what it uses. On slow cores, one move between nested hosts takes 11 minutes. */
@@ -29,8 +29,8 @@ const WITH_FULL_DISKS: More = { needs: [ROOT] };
 const QUIET_XEN_GUEST =
   "--memory 120MiB --disk-size 32MiB --second-size 4MiB --pages-per-second 10 --blocks-per-second 1 --files-per-second 0";
 
-function step([name, minutes, command, shows]: Row, { needs = [], isNested, ...more }: More = {}): GateStep {
-  const kind = isNested ? "nested" : "plain";
+function step([name, minutes, command, shows]: Row, { needs = [], ...more }: More = {}): GateStep {
+  const kind = more.isNested ? "nested" : "plain";
   const limitMinutes = Math.max(LIMIT_MINUTES_MIN[kind], minutes * LIMIT_FACTOR[kind]);
   return { name, shows, command, needs, minutes, limitMinutes, ...more };
 }

@@ -6,6 +6,7 @@ import { Command, CommanderError, Option } from "commander";
 import { duration } from "../../node/cli/arguments.ts";
 import { flock } from "../../node/switch/calls.ts";
 import { messageOf } from "../../protocol/errors.ts";
+import { carryOver } from "./carry.ts";
 import { headOf, uncommitted } from "./commit.ts";
 import { seriesToRun, stepsNamed } from "./order.ts";
 import { GateRecord } from "./record.ts";
@@ -22,7 +23,7 @@ export type Gate = {
   write(text: string): void;
 };
 
-type Options = { names: readonly string[]; for?: number; status?: boolean };
+type Options = { names: readonly string[]; for?: number; status?: boolean; carry?: string };
 
 const LOCK_EX_NB = 6;
 /** The gate runs from the working tree, so these files must be those of the commit that it judges. */
@@ -45,11 +46,22 @@ function parse(args: readonly string[], { write }: Gate): Options {
     .argument("[step...]", "only these steps; `week` also stands for all that begin with `week-`")
     .option("--for <duration>", "start no step that would end after this time, such as 60m", duration)
     .addOption(new Option("--status", "only print each step's result and command").conflicts("for"))
-    .addHelpText("after", "\nThe exit code is 0 only if every step of the table has passed.")
+    .addOption(
+      new Option("--carry <reason>", "only record why the last passes of these nested steps still hold")
+        .argParser((text) => text.replace(/\s+/g, " ").trim())
+        .conflicts(["for", "status"]),
+    )
+    .addHelpText(
+      "after",
+      "\nThe exit code is 0 only if every step of the table has passed, or was carried over.",
+    )
     .configureOutput({ writeOut: write, writeErr: write })
     .exitOverride()
     .parse(args, { from: "user" });
-  return { ...command.opts(), names: command.args };
+  const options: Options = { ...command.opts(), names: command.args };
+  if (options.carry !== undefined && (options.carry === "" || options.names.length === 0))
+    throw new Error("--carry needs a reason, and the names of the steps");
+  return options;
 }
 
 async function check(options: Options, { root, table, signal, write }: Gate): Promise<boolean> {
@@ -64,9 +76,12 @@ async function check(options: Options, { root, table, signal, write }: Gate): Pr
   using _lock = options.status ? undefined : lock(folder);
   const record = new GateRecord(root);
   const report = new Report(table.steps, record, commit);
+  const writePage = (): void => writeFileSync(join(root, RUNS_FILE), report.page());
   if (options.status) write(report.table(wanted));
-  else {
-    const writePage = (): void => writeFileSync(join(root, RUNS_FILE), report.page());
+  else if (options.carry !== undefined) {
+    carryOver(wanted, { record, commit, reason: options.carry });
+    writePage();
+  } else {
     const round = new Round({ root, folder, commit, record, endMs, signal, say, onRecorded: writePage });
     writePage();
     await round.run(table.setup, seriesToRun(table.steps, { wanted, record, hash: commit.hash }));

@@ -22,8 +22,7 @@ export function seriesToRun(
   steps: readonly Step[],
   { wanted, record, hash }: { wanted: readonly Step[]; record: GateRecord; hash: string },
 ): Series[] {
-  const isOpen = (step: Step): boolean =>
-    wanted.includes(step) && record.last(step.name, { hash, result: "passed" }) === undefined;
+  const isOpen = (step: Step): boolean => wanted.includes(step) && !record.hasPass(step.name, hash);
   const rankOf = ({ name }: Step): number => {
     const last = record.lastRun(name);
     return last === undefined ? 0 : last.result === "failed" ? -1 : Date.parse(last.at);

@@ -9,8 +9,8 @@ export const RECORD_FILE = "testnet/gate.jsonl";
 
 const EntrySchema = z.object({
   step: z.string(),
-  result: z.enum(["passed", "failed", "not run"]),
-  /** Why it has failed, or was not run. */
+  result: z.enum(["passed", "failed", "not run", "carried over"]),
+  /** Why it has failed, was not run, or need not run again. */
   reason: z.string().optional(),
   seeds: z.string().optional(),
   seconds: z.number(),
@@ -45,8 +45,14 @@ export class GateRecord {
     return (
       this.last(step, { hash, result: "failed" }) ??
       this.last(step, { hash, result: "passed" }) ??
+      this.last(step, { hash, result: "carried over" }) ??
       this.last(step, { hash })
     );
+  }
+
+  /** True if the step has passed with this hash, or an earlier pass was carried over to it. */
+  hasPass(step: string, hash: string): boolean {
+    return (["passed", "carried over"] as const).some((result) => this.last(step, { hash, result }));
   }
 
   last(step: string, { hash, result }: Partial<Pick<Entry, "hash" | "result">>): Entry | undefined {
@@ -60,7 +66,9 @@ export class GateRecord {
 
   /** Returns the step's last pass or failure, with any hash. */
   lastRun(step: string): Entry | undefined {
-    return this.#entries.findLast((entry) => entry.step === step && entry.result !== "not run");
+    return this.#entries.findLast(
+      (entry) => entry.step === step && ["passed", "failed"].includes(entry.result),
+    );
   }
 }
 

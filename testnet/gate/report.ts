@@ -20,14 +20,16 @@ export class Report {
   }
 
   get hasPassed(): boolean {
-    return this.#with("passed").length === this.#steps.length;
+    return this.#with("passed").length + this.#with("carried over").length === this.#steps.length;
   }
 
   summary(subject = `Commit ${this.#commit.id.slice(0, 8)}`): string {
     const [passed, failed, open] = [this.#with("passed"), this.#with("failed"), this.#with("not run")];
+    const carried = this.#with("carried over");
     const minutes = open.reduce((sum, step) => sum + this.#minutesOf(step), 0);
     const counts = [
       `${passed.length} of ${this.#steps.length} steps passed`,
+      ...(carried.length > 0 ? [`${carried.length} carried over from earlier commits`] : []),
       ...(failed.length > 0 ? [`${failed.length} failed`] : []),
       ...(open.length > 0 ? [`${open.length} not run (about ${minutes} minutes)`] : []),
     ];
@@ -55,7 +57,7 @@ export class Report {
         `\`${step.name}\``,
         step.seeds === undefined ? step.shows : `${step.shows}; seeds ${step.seeds}`,
         this.#minutesOf(step),
-        this.#resultOf(step),
+        this.#resultOf(step).replaceAll("|", "\\|"),
         pass === undefined ? "" : `${pass.at.slice(0, 10)}, \`${pass.commit.slice(0, 8)}\``,
       ];
       return `| ${cells.join(" | ")} |\n`;

@@ -21,6 +21,8 @@ export type Step = {
   minutes: number;
   limitMinutes: number;
   seeds?: string;
+  /** True if it runs on nested hosts. Only such a step's pass can be carried over to a later commit. */
+  isNested?: boolean;
   /** A shell command that downloads or builds what the step uses. If it fails, the step is not run. */
   setup?: string;
   /** Steps with the same hosts form a series: each continues from where the one before it has ended. */

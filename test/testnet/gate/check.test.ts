@@ -64,6 +64,53 @@ test("the gate goes on after a failure, and a later pass does not erase it", asy
   expect(await repo.check()).toMatchObject({ code: 0 });
 });
 
+test("a pass on nested hosts is carried over to one later state of the sources, with its reason", async () => {
+  using repo = Repository.create();
+  repo.steps = [{ name: "local" }, { name: "xen", isNested: true }];
+  await repo.check();
+  const passedAt = repo.entries()[1]!.commit.slice(0, 8);
+  repo.commit({ "source.ts": "2" });
+  const carry = ["xen", "--carry", "only a|b\nhas changed"];
+  expect(await repo.check(carry)).toEqual({ code: 1, ran: [] });
+  expect(repo.page()).toContain("| carried over: only a\\|b has changed |");
+  expect(await repo.check()).toEqual({ code: 0, ran: ["local"] });
+  expect(repo.output).toContain("1 of 2 steps passed, 1 carried over");
+  expect(repo.page()).toMatch(new RegExp(`carried over: .*${passedAt}`));
+  await repo.check(carry);
+  expect(repo.results().slice(2)).toEqual(["xen carried over", "local passed"]);
+
+  repo.commit({ "source.ts": "3" });
+  expect(await repo.check(["local"])).toEqual({ code: 1, ran: ["local"] });
+  expect(await repo.check(carry)).toEqual({ code: 0, ran: [] });
+});
+
+test("nothing is carried over without a reason, or if a step is local, new, failed or unsteady", async () => {
+  using repo = Repository.create();
+  repo.steps = [
+    { name: "sound", isNested: true },
+    { name: "local" },
+    { name: "failed", isNested: true, command: "grep 1 source.ts" },
+    { name: "unsteady", isNested: true, command: `cat ${repo.at("luck")}` },
+  ];
+  await repo.check(["failed"]);
+  repo.commit({ "source.ts": "2" });
+  await repo.check();
+  writeFileSync(repo.at("luck"), "");
+  await repo.check(["unsteady"]);
+  repo.steps.push({ name: "new", isNested: true });
+  repo.commit({ "source.ts": "3" });
+  const before = repo.results();
+  const refusals = { local: "no nested hosts", new: "never run", failed: "failed", unsteady: "failed" };
+  for (const [name, refusal] of Object.entries(refusals)) {
+    expect(await repo.check(["sound", name, "--carry", "a comment"])).toEqual({ code: 2, ran: [] });
+    expect(repo.output).toContain(`${name} has ${refusal}`);
+  }
+  expect(await repo.check(["sound", "--carry", " "])).toEqual({ code: 2, ran: [] });
+  expect(await repo.check(["--carry", "sound"])).toEqual({ code: 2, ran: [] });
+  expect(repo.output).toContain("needs a reason, and the names");
+  expect(repo.results()).toEqual(before);
+});
+
 test("steps that failed last come first, then new ones, then the oldest", async () => {
   using repo = Repository.create();
   repo.steps = [
