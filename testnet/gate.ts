@@ -399,11 +399,20 @@ const XEN_HOSTS: GateStep[] = lab(
   WITH_XEN,
 );
 
-const WITH_APPARMOR: readonly Row[] = [
+/** The two series with AppArmor have no guest in common. Each has its own hosts, so that a failure repeats only one. */
+const KVM_MAINTENANCE: readonly Row[] = [
   ["boot", 15, "boot cluster create-small", "the package on two new hosts with KVM and AppArmor; a cluster"],
   ["maintain", 15, "maintain", "`maintain` with real reboots"],
   ["night", 30, "night thin purge", "the guide's hook updates Sojourn on both hosts; a thin pool; a purge"],
-  ["create", 12, "create-web create-db create-plain", "guests with UEFI and a TPM, and one without libvirt"],
+];
+
+const KVM_GUESTS: readonly Row[] = [
+  [
+    "create",
+    12,
+    "boot cluster create-web create-db create-plain",
+    "new hosts; guests with UEFI and a TPM, and one without libvirt",
+  ],
   ["move", 20, "move-web move-db move-plain", "each moves there and back, reboots, and moves again"],
   ["busy", 15, "network busy", "a move with an open connection; a busy guest"],
   ["protect", 15, "protect try backup", "replication with `--quiesce`, a test boot, backups"],
@@ -434,8 +443,9 @@ export const STEPS: readonly GateStep[] = [
     ...CLUSTERS,
     ...XEN_HOSTS,
   ],
-  ...kvm("12", "--debian 12", WITH_APPARMOR),
-  ...kvm("13", "--debian 13", WITH_APPARMOR),
+  ...["12", "13"].flatMap((release) =>
+    [KVM_MAINTENANCE, KVM_GUESTS].flatMap((rows) => kvm(release, `--debian ${release}`, rows)),
+  ),
   ...kvm("12-selinux", "--selinux", WITH_SELINUX, [DEBIAN_12]),
 ];
 

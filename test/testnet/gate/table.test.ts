@@ -105,11 +105,16 @@ test("the tour and the Xen lab accept their steps, which have every break and ev
   }
 });
 
-test("each series on KVM hosts has all steps of the lab, in their order", () => {
+test("the series on KVM hosts begin with new hosts, and have all steps of the lab in their order", () => {
   const series = [...Map.groupBy(named("kvm"), ({ hosts }) => hosts).values()];
-  expect(series.map((steps) => steps.flatMap((step) => valuesOf("--only", step)))).toEqual(
-    [KVM_STEPS, KVM_STEPS, SELINUX_STEPS].map((steps) => steps.map(({ name }) => name)),
-  );
+  const names = KVM_STEPS.map(({ name }) => name);
+  const cut = names.indexOf("create-web");
+  const withAppArmor = [names.slice(0, cut), ["boot", "cluster", ...names.slice(cut)]];
+  expect(series.map((steps) => steps.flatMap((step) => valuesOf("--only", step)))).toEqual([
+    ...withAppArmor,
+    ...withAppArmor,
+    SELINUX_STEPS.map(({ name }) => name),
+  ]);
 });
 
 test("every case of `faults` is in exactly one step", () => {

@@ -16,6 +16,10 @@ rm "$ROOT/tmp/sojourn.deb"
 # A real host does not boot between the installation and `sojourn init`. Without its key, the daemon would fail.
 mkdir "$ROOT/etc/systemd/system/sojourn.service.d"
 printf '[Unit]\nConditionPathExists=/var/lib/sojourn/host.key\n' >"$ROOT/etc/systemd/system/sojourn.service.d/lab.conf"
+# libvirt gives swtpm one second to start, and has no setting for that. On the host's one slow processor, swtpm must not
+# queue behind all threads of the other migrations. Guests have their own cgroups, so their share stays the same.
+mkdir -p "$ROOT/etc/systemd/system/libvirtd.service.d"
+printf '[Service]\nNice=-5\n' >"$ROOT/etc/systemd/system/libvirtd.service.d/lab.conf"
 # Node then compiles the program once, and not for each command.
 CACHE=NODE_COMPILE_CACHE=/var/cache/node
 echo "$CACHE" >>"$ROOT/etc/environment"
