@@ -31,7 +31,8 @@ export type HostOptions = {
   folder: string;
   image: HostImage;
   network: Network;
-  qemu: string;
+  /** The command that starts the emulator. */
+  qemu: readonly string[];
   security: Security;
   /** Gets each command with its output and duration. */
   log: (text: string) => void;
@@ -42,9 +43,8 @@ const CPU = "max,-la57,-smap,-xsave,-xsaveopt,-avx,-avx2,-f16c,-fma,-vaes,-pku,-
 /** Without a limit on its rate, the kernel logs each denial. */
 const KERNEL_OPTIONS = "root=/dev/vda console=ttyS0 quiet mitigations=off sysctl.kernel.printk_ratelimit=0";
 /**
- * QEMU's emulation of SVM aborts ("assertion failed: (bql_locked())") if a guest writes CR8 while an interrupt waits.
- * UEFI firmware writes CR8 at the end of each timer tick, and at this speed its next tick, 10 ms later, is often due
- * by then. With this option periodic timers tick once a second. Linux uses none once it has booted.
+ * UEFI firmware has a timer tick every 10 ms, and at this speed the next one is often due before it has handled the last.
+ * With this option periodic timers tick once a second. Linux uses none once it has booted.
  */
 const SLOW_TICKS = "kvm.min_timer_period_us=1000000";
 /** Fixed addresses help the emulator to find the code that it has translated. */
@@ -107,7 +107,7 @@ export class KvmHost implements NestedHost {
       ["-D", this.#file("errors"), "-pidfile", this.#file("pid"), "-daemonize"],
     ];
     await this.#disconnect();
-    await run(...network.inside([qemu, ...options.flat()]));
+    await run(...network.inside([...qemu, ...options.flat()]));
     await untilOnHost(`${name} answers`, async () => (await this.#ssh("true", 90_000)).code === 0);
     await hasBooted(this);
   }
@@ -143,6 +143,9 @@ export class KvmHost implements NestedHost {
     const answer = await this.#ssh(script, timeoutMs);
     const seconds = ((performance.now() - sinceMs) / 1000).toFixed(1);
     this.#options.log(`${this.name}# ${script}\n${answer.output}\n[exit ${answer.code}, ${seconds} s]`);
+    // A caller would take this for a slow answer, and wait for many minutes.
+    const errors = answer.code === 0 || this.isOn ? "" : readFileSync(this.#file("errors"), "utf8").trim();
+    if (errors !== "") throw new Error(`the emulator of ${this.name} has ended: ${errors}`);
     return answer;
   }
 

@@ -12,7 +12,7 @@ import { Network } from "./network.ts";
 export type LabOptions = {
   release: Release;
   image: HostImage;
-  qemu: string;
+  qemu: readonly string[];
   security: Security;
   /** Returns the path of the Debian package to install. */
   packageFile: () => Promise<string>;

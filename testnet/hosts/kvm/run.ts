@@ -10,8 +10,8 @@ import { promisify } from "node:util";
 import { Command, Option } from "commander";
 import { formatDuration } from "../../../node/cli/format.ts";
 import { messageOf } from "../../../protocol/errors.ts";
-import { qemuPackages } from "../qemu/packages.ts";
 import { audit } from "./audit.ts";
+import { buildEmulator, emulatorIn } from "./emulator.ts";
 import { CODE_NAMES, hostImage, imageIn, type Release } from "./host-image.ts";
 import { Lab } from "./lab.ts";
 import { SELINUX_STEPS, STEPS, type Step } from "./steps.ts";
@@ -30,6 +30,7 @@ type Options = {
 
 const CHECKOUT = join(import.meta.dirname, "..", "..", "..");
 const CACHE = join(CHECKOUT, ".cache");
+const EMULATOR = join(CACHE, "kvm", "emulator");
 const startedAtMs = performance.now();
 
 function say(what: string): void {
@@ -53,7 +54,7 @@ function parseOptions(): Options {
     .option("--only <steps...>", "run these steps, in this order")
     .addOption(new Option("--from <step>", "begin with this step").conflicts("only"))
     .option("--keep", "pause the hosts at the end, for a later run with --only or --from")
-    .option("--build", "only build the hosts' disk")
+    .option("--build", "only build the hosts' emulator and disk")
     .option("--end", "only end the hosts that were kept")
     .addHelpText("after", `\nSteps:\n${list(STEPS)}\n\nWith --selinux:\n${list(SELINUX_STEPS)}`)
     .parse()
@@ -119,7 +120,7 @@ async function main(): Promise<boolean> {
   const folder = join(CACHE, "kvm", `debian-${release}`);
   const steps = chosenSteps(options);
   const isNew = steps[0] === STEPS[0] && !options.end;
-  const { executable: qemu } = await qemuPackages(join(CACHE, "qemu"), say);
+  if (!options.end) await buildEmulator(EMULATOR, say);
   // Kept hosts boot the kernel that they have modules for, so their image is not built again.
   const image = isNew ? await hostImage(folder, { release, hasSelinux, say }) : imageIn(folder);
   if (options.build) return true;
@@ -129,7 +130,7 @@ async function main(): Promise<boolean> {
     return built;
   };
   const security = options.permissive ? "permissive" : hasSelinux ? "selinux" : "apparmor";
-  const lab = new Lab({ release, image, qemu, security, packageFile, say });
+  const lab = new Lab({ release, image, qemu: emulatorIn(EMULATOR), security, packageFile, say });
   const finish = (): Promise<void> => (options.keep ? lab.pause() : lab.end());
   if (options.end) return lab.end().then(() => true);
   for (const signal of ["SIGINT", "SIGTERM"])
