@@ -342,7 +342,8 @@ async function cutPower(lab: Lab): Promise<void> {
     await lost.cutPower();
     try {
       const hasStarted = async (): Promise<boolean> => (await web.pids(heir)).length > 0;
-      await untilOnHost(`${heir.name} starts web`, hasStarted, { timeoutMs: WAIT_MS });
+      // The lease alone takes two minutes, and libvirt nearly as long for the guest's AppArmor profile.
+      await untilOnHost(`${heir.name} starts web`, hasStarted);
     } finally {
       await lost.boot();
     }
