@@ -251,6 +251,11 @@ export class Libp2pNetwork implements KeyedNetwork {
     if (seat !== undefined) return this.meetings.dialSeat(address, seat, signal);
     const target = parse(address);
     const key = peerIn(target) ?? address;
+    // All hosts with libvirt or Docker have the same address on its bridge. This host would log its own dial as a stranger's.
+    if (key !== this.self && this.#ownAddresses.isListenedAt(target.toString())) {
+      const reason = "this host has the same address";
+      throw new NetworkError({ code: "NETWORK_UNREACHABLE", address, reason });
+    }
     // Dial the same peer only once at a time: libp2p would merge simultaneous dials into one connection, even
     // with `force`.
     const turns = this.#dials.get(key) ?? new Turns();

@@ -64,9 +64,20 @@ export class OwnAddresses {
    * libp2p has such a list, too, but leaves out public addresses until another host has confirmed them.
    */
   all(): readonly string[] {
-    this.#listened ??= this.#announced === undefined ? this.#look() : [];
-    const own = this.#announced ?? withOuter(this.#listened, this.#outer?.());
+    const own = this.#announced ?? withOuter(this.#lastLook(), this.#outer?.());
     return own.map((address) => named(multiaddr(address), this.#self));
+  }
+
+  /** Whether a dial of the multiaddr would reach this host, whichever host it names. */
+  isListenedAt(address: string): boolean {
+    const isSame = (own: string): boolean => ipOf(own) === ipOf(address) && portOf(own) === portOf(address);
+    // Ask the kernel again: the address may just have moved to the other host.
+    return this.#lastLook().some(isSame) && this.#look().some(isSame);
+  }
+
+  #lastLook(): readonly string[] {
+    this.#listened ??= this.#look();
+    return this.#listened;
   }
 
   #look(): readonly string[] {
