@@ -75,7 +75,7 @@ export class LibvirtTaker implements StreamTaker {
       pipe.then((opened) => opened.write(data, (error) => resolve(error ?? undefined)), resolve);
     });
     const error = await Promise.race([taken, failure]);
-    if (error !== undefined) throw badStream(`libvirt rejected the memory stream: ${messageOf(error)}`);
+    if (error !== undefined) throw badStream(`libvirt did not restore the guest: ${messageOf(error)}`);
   }
 
   async again(): Promise<void> {
@@ -90,7 +90,7 @@ export class LibvirtTaker implements StreamTaker {
     try {
       await attempt.restored;
     } catch (error) {
-      throw badStream(`libvirt rejected the memory stream: ${messageOf(error)}`);
+      throw badStream(`libvirt did not restore the guest: ${messageOf(error)}`);
     } finally {
       close(attempt);
     }
