@@ -1,7 +1,7 @@
 /**
  * `mutate.ts [--points] [--seeds N] [--only TEXT] [--part I/N]`: breaks one line at a time in a copy of the code, and runs
  * the simulation on it until a seed fails. Such a change is called a mutant. Exit code 1 if the simulation does not find a
- * mutant and no reason for that is stated, or if the line to change no longer exists.
+ * mutant and no reason for that is stated, if the line to change no longer exists, or if the mutant does not run.
  */
 import { execFile } from "node:child_process";
 import { cpSync, mkdtempSync, readFileSync, rmSync, symlinkSync, writeFileSync } from "node:fs";
@@ -38,14 +38,8 @@ const GUARD_SEEDS_FACTOR = 50;
  */
 const HANG_MS = 1_800_000;
 
-/** A mutant that changes nothing. If the simulation fails with it, the setup of this tool is wrong. */
-const NOTHING: Mutant = {
-  name: "nothing is broken",
-  file: "protocol/source.ts",
-  find: `export const initial`,
-  replace: `export const initial`,
-  survives: "it is not broken",
-};
+/** With such an error the mutant is no valid program, so the simulation has found nothing. */
+const DOES_NOT_RUN = /SyntaxError|ReferenceError|is not defined|is not a function|ERR_MODULE_NOT_FOUND/;
 
 type Verdict = { mutant: Mutant; fate: string; isFine: boolean };
 
@@ -59,11 +53,11 @@ const [part = 0, parts = 0] = /^\d+\/\d+$/.test(values.part) ? values.part.split
 if (part < 1 || part > parts) throw new Error("--part takes a part and the number of parts, such as 1/4");
 const folder = mkdtempSync(join(tmpdir(), "sojourn-mutants-"));
 try {
-  const unbroken = await tryMutant(NOTHING, join(folder, "unbroken"));
-  if (!unbroken.isFine) throw new Error(`the unbroken code fails: ${unbroken.fate}`);
   const wanted = (values.points ? POINT_MUTANTS : MUTANTS).filter(
     ({ name, file }, index) => `${file} ${name}`.includes(values.only) && index % parts === part - 1,
   );
+  if (wanted.length === 0) throw new Error("no mutant matches --only and --part");
+  await checkUnbroken(wanted, join(folder, "unbroken"));
   const queue = wanted.entries();
   const verdicts: Verdict[] = [];
   await Promise.all(
@@ -75,17 +69,34 @@ try {
       }
     }),
   );
-  const dead = verdicts.filter(({ fate }) => !fate.startsWith("SURVIVED")).length;
+  const dead = verdicts.filter(({ fate, isFine }) => isFine && !fate.startsWith("SURVIVED")).length;
   console.log(`${wanted.length} mutants, ${dead} killed`);
   if (verdicts.some(({ isFine }) => !isFine)) process.exitCode = 1;
 } finally {
   rmSync(folder, { recursive: true, force: true });
 }
 
-async function tryMutant(mutant: Mutant, copy: string): Promise<Verdict> {
+/** A simulation that fails on an unchanged copy would kill every mutant. */
+async function checkUnbroken(mutants: readonly Mutant[], copy: string): Promise<void> {
+  copyCode(copy);
+  const simulations = [...new Set(mutants.map(isOfFailover))];
+  for (const fate of await Promise.all(simulations.map((isGuard) => runUntilFailure(copy, isGuard)))) {
+    if (fate !== undefined) throw new Error(`the unbroken code fails: ${fate}`);
+  }
+}
+
+function isOfFailover({ file }: Mutant): boolean {
+  return file.includes("/failover/");
+}
+
+function copyCode(copy: string): void {
   for (const path of values.points ? COPIED_FOR_POINTS : COPIED)
     cpSync(join(ROOT, path), join(copy, path), { recursive: true });
   if (values.points) symlinkSync(join(ROOT, "node_modules"), join(copy, "node_modules"));
+}
+
+async function tryMutant(mutant: Mutant, copy: string): Promise<Verdict> {
+  copyCode(copy);
   const path = join(copy, mutant.file);
   const text = readFileSync(path, "utf8");
   if (text.split(mutant.find).length !== 2) {
@@ -95,9 +106,10 @@ async function tryMutant(mutant: Mutant, copy: string): Promise<Verdict> {
     path,
     text.replace(mutant.find, () => mutant.replace),
   );
-  const fate = await runUntilFailure(copy, mutant.file.includes("/failover/"));
+  const fate = await runUntilFailure(copy, isOfFailover(mutant));
   rmSync(copy, { recursive: true, force: true });
-  if (fate !== undefined) return { mutant, fate, isFine: mutant !== NOTHING };
+  if (DOES_NOT_RUN.test(fate ?? "")) return { mutant, fate: `DOES NOT RUN: ${fate}`, isFine: false };
+  if (fate !== undefined) return { mutant, fate, isFine: true };
   const { survives } = mutant;
   return { mutant, fate: `SURVIVED: ${survives ?? "nobody knows why"}`, isFine: survives !== undefined };
 }
