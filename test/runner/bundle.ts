@@ -16,5 +16,7 @@ export async function setup(): Promise<() => void> {
   chmodSync(folder, 0o755);
   await buildPackage(ROOT, folder);
   process.env.SOJOURN_BUNDLE = folder;
+  // For the workers, and the test guests that they start from the sources. Each test's guest would fill a cache of its own.
+  process.env.NODE_COMPILE_CACHE = join(folder, "compiled");
   return () => rmSync(folder, { recursive: true, force: true });
 }
