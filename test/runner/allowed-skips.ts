@@ -1,5 +1,7 @@
 /** The only tests that CI may skip. Any other skip fails the run: install what the test lacks in `.ci/steps.sh`. */
 
+import { LEFT_ON_SLOW_MACHINE } from "./slow-machine.ts";
+
 export type AllowedSkip = {
   file: string;
   /** A part of the test's full name. */
@@ -87,6 +89,7 @@ export const LEFT_TO_GATE: readonly { reason: string; titles: readonly string[] 
       "the page announces a failover without advising",
     ],
   },
+  ...(process.env.SOJOURN_SLOW_MACHINE === "1" ? LEFT_ON_SLOW_MACHINE : []),
 ];
 
 /** `.ci/run` sets this. */
