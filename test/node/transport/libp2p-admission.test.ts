@@ -60,18 +60,19 @@ test("hosts with another cluster secret are refused during the handshake", async
   expect((await member.dial(address!)).peer).toBe(host.self);
 });
 
-test.each([{ role: "control" }, { role: "data" }, { role: "data", announce: ["/ip4/127.0.0.2/tcp/4701"] }])(
-  "an address that both hosts have is not dialled: %j",
-  async (options) => {
-    const [port] = await freePorts(1);
-    const listen = `/ip4/127.0.0.1/tcp/${port}`;
-    const host = await hosts.start({ ...options, listen: [listen], prologueBytes: new Uint8Array(32) });
-    const other = await hosts.create();
-    await expect(host.dial(`${listen}/p2p/${other.self}`)).rejects.toMatchObject({
-      detail: { code: "NETWORK_UNREACHABLE", reason: "this host has the same address" },
-    });
-  },
-);
+test.each([
+  { role: "control" },
+  { role: "data" },
+  { role: "data", announce: ["/ip4/127.0.0.2/tcp/4701"] },
+] as const)("an address that both hosts have is not dialled: %j", async (options) => {
+  const [port] = await freePorts(1);
+  const listen = `/ip4/127.0.0.1/tcp/${port}`;
+  const host = await hosts.start({ ...options, listen: [listen], prologueBytes: new Uint8Array(32) });
+  const other = await hosts.create();
+  await expect(host.dial(`${listen}/p2p/${other.self}`)).rejects.toMatchObject({
+    detail: { code: "NETWORK_UNREACHABLE", reason: "this host has the same address" },
+  });
+});
 
 test("dialling a server of another protocol fails with NETWORK_REFUSED and the address", async () => {
   const address = await serverAt((socket) => socket.end("HTTP/1.1 400 Bad Request\r\n\r\n"));
