@@ -1,6 +1,6 @@
 /**
  * The further tests that CI leaves to the release gate on a slow machine, where they would take it past 70 minutes. The rules
- * of `LEFT_TO_GATE` hold here too. List no test of checks, of repairs or of the gate for destructive steps.
+ * of `LEFT_TO_GATE` hold here too. List no test of `sojourn check`, or of the guard against destructive steps.
  */
 
 export const LEFT_ON_SLOW_MACHINE: readonly { reason: string; titles: readonly string[] }[] = [
@@ -105,10 +105,7 @@ export const LEFT_ON_SLOW_MACHINE: readonly { reason: string; titles: readonly s
   },
   {
     reason: "CI runs other tests of the page",
-    titles: [
-      "every view has a heading and no accessibility problem",
-      "the page says why a domain of another host cannot be moved",
-    ],
+    titles: ["the page says why a domain of another host cannot be moved"],
   },
   {
     reason: "CI runs the simulation's fixed cases",
