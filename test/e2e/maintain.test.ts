@@ -152,6 +152,8 @@ describe.skipIf(!CAN_RUN)("rolling maintenance (needs root, nft and time namespa
     await alpha.host.start();
     await until("alpha learns its newer record", () => alpha.step === "ended" || undefined);
     expect([alpha.hookRuns, alpha.reboots]).toEqual([3, 1]);
+    // Only a boot clears this flag, and the next test would take it for its own hook.
+    alpha.set("down", false);
   });
 
   test("`undrain` ends a maintenance that an ended run has left behind", async () => {
