@@ -89,13 +89,11 @@ export const LEFT_ON_SLOW_MACHINE: readonly { reason: string; titles: readonly s
     ],
   },
   {
-    reason: "CI runs other changes of members and their addresses",
+    reason: "CI runs other changes of members and their data folders",
     titles: [
       "a host without a cluster runs domains, and can join a cluster with them",
       "after a restart, members find each other without the cluster's first host",
       "revoking a host with domains needs --force",
-      "a host is found that starts without an address",
-      "a domain moves although large packets get lost on the way",
       "a host that was away learns what happened meanwhile",
       "a member that floods the cluster is named",
       "a host whose folder was moved while guests run starts only once the old path is a link to the new one",
