@@ -2,11 +2,14 @@
 
 import { readdir, readFile, readlink } from "node:fs/promises";
 import { basename } from "node:path";
+import { errnoOf } from "../../../storage/errors.ts";
 import { xenRole } from "../../hypervisors/xen/dom0.ts";
 import { parseXlList } from "../../hypervisors/xen/xl-list.ts";
 import { QUICK_MS, runProgram } from "../../system/run.ts";
 
 const QEMU = /^(?:qemu-system-\w+|qemu-kvm|kvm)$/;
+/** With the value `help`, these options make QEMU print a list and end. */
+const LISTS = ["-L", "-cpu", "-machine"];
 /** Xen's own helpers: stub domains for device models, and the store. */
 const XEN_HELPER = /-dm$|^Xenstore$/;
 
@@ -33,11 +36,18 @@ export async function qemuProcesses(): Promise<{ name: string; pid: string }[]> 
     // The process may have ended, or belong to another user.
     const words = (await readFile(`/proc/${pid}/cmdline`, "utf8").catch(() => "")).split("\0");
     const name = guestNameIn(words, pid);
-    // A guest whose namespace is hidden counts as this host's: the safe answer before a reboot.
-    if (name !== undefined && (await readlink(`/proc/${pid}/ns/net`).catch(() => network)) === network)
-      guests.push({ name, pid });
+    if (name !== undefined && (await mayRunIn(network, pid))) guests.push({ name, pid });
   }
   return guests;
+}
+
+/** False if the process has ended. True if its namespace is hidden: that is the safe answer before a reboot. */
+export async function mayRunIn(network: string, pid: string): Promise<boolean> {
+  try {
+    return (await readlink(`/proc/${pid}/ns/net`)) === network;
+  } catch (error) {
+    return !["ENOENT", "ESRCH"].includes(errnoOf(error) ?? "");
+  }
 }
 
 /** Returns undefined unless the command line is that of a QEMU with a guest of its own. */
@@ -46,9 +56,9 @@ export function guestNameIn([program = "", ...args]: readonly string[], pid: str
   // libvirt examines QEMU with the machine type `none`.
   if (!QEMU.test(basename(program)) || args.includes("-xen-domid") || option("-machine")?.startsWith("none"))
     return undefined;
-  return (
-    option("-name")
-      ?.replace(/^guest=|,.*/g, "")
-      .slice(0, 64) ?? `QEMU process ${pid}`
-  );
+  const name = option("-name");
+  if (name !== undefined) return name.replace(/^guest=|,.*/g, "").slice(0, 64);
+  // `doctor` and the checks before a migration ask QEMU such questions, also for the plan of a maintenance.
+  const isQuestion = args.includes("--version") || LISTS.some((list) => option(list) === "help");
+  return isQuestion ? undefined : `QEMU process ${pid}`;
 }

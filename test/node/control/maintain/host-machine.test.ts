@@ -1,5 +1,6 @@
 /** Runs real hooks through the wrapper. No test here calls `reboot` without a reboot hook. */
 
+import { spawnSync } from "node:child_process";
 import {
   existsSync,
   mkdirSync,
@@ -16,7 +17,7 @@ import { describe, expect, onTestFinished, test } from "vitest";
 import { newFindings } from "../../../../node/control/maintain/doctor-check.ts";
 import { HostMachine } from "../../../../node/control/maintain/host-machine.ts";
 import { inhibitorsIn } from "../../../../node/control/maintain/inhibitors.ts";
-import { guestNameIn } from "../../../../node/control/maintain/running-guests.ts";
+import { guestNameIn, mayRunIn } from "../../../../node/control/maintain/running-guests.ts";
 import { processesOf } from "../../../../testnet/harness/processes.ts";
 import { until } from "../../../../testnet/harness/waiting.ts";
 import { hookOfGuide } from "../../../../testnet/hosts/kvm/night-update.ts";
@@ -124,9 +125,22 @@ test.for([
   ["/usr/libexec/qemu-kvm -m 1G", "QEMU process 7"],
   ["/usr/bin/qemu-system-x86_64 -S -machine none,accel=kvm:tcg", undefined],
   ["/usr/bin/qemu-system-i386 -xen-domid 0 -name dom0", undefined],
+  ["/usr/bin/qemu-system-x86_64 --version", undefined],
+  ["/usr/bin/qemu-system-x86_64 -L help", undefined],
+  ["/usr/bin/qemu-system-x86_64 -machine help", undefined],
+  ["/usr/bin/qemu-system-x86_64 -sandbox on -cpu help", undefined],
+  ["/usr/bin/qemu-system-x86_64 -name help", "help"],
+  ["/usr/bin/qemu-system-x86_64 -hda help", "QEMU process 7"],
   ["qemu-img convert a b", undefined],
 ])("the guest of `%s` is %s", ([line, name]) => {
   expect(guestNameIn(line!.split(" "), "7")).toBe(name);
+});
+
+test("a process that has ended since it was listed is no guest", async () => {
+  const network = readlinkSync("/proc/self/ns/net");
+  expect(await mayRunIn(network, String(process.pid))).toBe(true);
+  expect(await mayRunIn("net:[0]", String(process.pid))).toBe(false);
+  expect(await mayRunIn(network, String(spawnSync("true").pid))).toBe(false);
 });
 
 test("after an update of Sojourn, a warning of a check that is new does not count", () => {
