@@ -85,7 +85,10 @@ export function figuresOf(known: Known, journey: Journey, request: Wish): Figure
   if (link === undefined) return undefined;
   const linkBytesPerMs = Math.min(bytesPerMsMax, link.bytesPerMs);
   const guest = guestFiguresOf(known, journey.domain, memorySizeBytes);
-  const memoryBytesPerMs = Math.min(bytesPerMsMax, memoryRate(free, journey) ?? linkBytesPerMs);
+  const memoryBytesPerMs = Math.min(
+    bytesPerMsMax,
+    memoryRate(free, journey, guest.memoryBytes) ?? linkBytesPerMs,
+  );
   // Rates from small transfers are too uncertain only if this migration is large.
   const isLarge = guest.memoryBytes + (request.lackedBytes ?? 0) > 2 * STEADY.bytes;
   return {
@@ -152,17 +155,17 @@ function memoryFiguresOf(
 }
 
 function linkRate({ moves, links }: Known, { from, to }: Journey): LinkRate | undefined {
-  type Sent = Pick<LinkRate, "from" | "atMs"> & { sent: Transfer };
+  type Sent = Pick<LinkRate, "from" | "atMs"> & { sent: Transfer; isTelling: boolean };
   const between = (source: string, destination: string, kind: Sent["from"]): Sent[] =>
     moves
       .filter((move) => move.from === source && move.to === destination)
-      .map(({ atMs, outcome }) => ({ atMs, from: kind, sent: tellingTransfer(outcome) }));
+      .map(({ atMs, outcome }) => ({ atMs, from: kind, ...tellingTransfer(outcome) }));
   const measured = links
     .filter((link) => link.to === to)
-    .map(({ atMs, sent }): Sent => ({ atMs, from: "measured", sent }));
+    .map(({ atMs, sent }): Sent => ({ atMs, from: "measured", sent, isTelling: true }));
   const there = [...between(from, to, "moves"), ...measured].sort((a, b) => b.atMs - a.atMs);
   const back = between(to, from, "way-back");
-  const isTelling = ({ from, sent }: Sent): boolean => from === "measured" || isSteady(sent);
+  const isTelling = (transfer: Sent): boolean => transfer.isTelling;
   for (const transfers of [there.filter(isTelling), back.filter(isTelling), there, back]) {
     const bytesPerMs = rateOf(transfers.map(({ sent }) => sent));
     const [newest] = transfers;
@@ -176,18 +179,26 @@ function isSteady({ bytes, ms }: Transfer): boolean {
   return bytes >= STEADY.bytes || ms >= STEADY.ms;
 }
 
-function tellingTransfer({ disk, memory }: MoveOutcome): Transfer {
-  return isSteady(disk) || disk.bytes >= memory.bytes ? disk : memory;
+/** A long time is no proof here: it includes the start of the destination's guest, and the search through unused pages. */
+function isSteadyMemory({ bytes }: Transfer): boolean {
+  return bytes >= STEADY.bytes;
+}
+
+function tellingTransfer({ disk, memory }: MoveOutcome): { sent: Transfer; isTelling: boolean } {
+  return isSteady(disk) || disk.bytes >= memory.bytes
+    ? { sent: disk, isTelling: isSteady(disk) }
+    : { sent: memory, isTelling: isSteadyMemory(memory) };
 }
 
 function memoryRate(
   moves: readonly EndedMove[],
   { domain, hypervisor, from, to }: Journey,
+  memoryBytes: number,
 ): number | undefined {
-  // Skip migrations of other VMs that sent too little memory to show a steady rate.
-  const alike = moves.filter(
-    (move) => move.hypervisor === hypervisor && (move.domain === domain || isSteady(move.outcome.memory)),
-  );
+  // A small transfer of memory says something only about another small one of the same VM.
+  const isTelling = ({ domain: moved, outcome: { memory } }: EndedMove): boolean =>
+    isSteadyMemory(memory) || (moved === domain && memoryBytes <= STEADY.bytes);
+  const alike = moves.filter((move) => move.hypervisor === hypervisor && isTelling(move));
   const there = alike.filter((move) => move.from === from && move.to === to);
   const own = there.filter((move) => move.domain === domain);
   const back = alike.filter((move) => move.from === to && move.to === from);

@@ -146,6 +146,16 @@ describe("when a large guest has never moved", () => {
     expect(forecastOf(moved, big, errand)).not.toHaveProperty("busy");
   });
 
+  test.for(["web", "big"])("a little memory of %s that took long does not make the link slow", (domain) => {
+    const outcome = { memory: { ms: 7_000, bytes: MIB }, firstPassBytes: MIB, totalMs: 8_500 };
+    const first = move(1, { domain, outcome });
+    const again = move(2, { domain, outcome: { ...outcome, disk: { ms: 1_000, bytes: 0 }, lackedBytes: 0 } });
+    const forecast = forecastOf({ ...known(first, again), sampled: sample(MIB, 180_000) }, big, errand)!;
+    expect(forecast).not.toHaveProperty("busy");
+    expect(forecast.restsOn[0]).toContain("100MiB/s");
+    expect(forecast.total.likelyMs).toBeLessThan(20_000);
+  });
+
   test("the migration of a tiny guest does not show the link's rate", () => {
     const little = { ms: 300, bytes: MIB / 2 };
     const outcome = { disk: little, memory: little, lackedBytes: little.bytes, firstPassBytes: little.bytes };
