@@ -38,6 +38,7 @@ import { type ClockFacts, wrongClocks } from "./clock-problems.ts";
 import { foreignPaths } from "./foreign-paths.ts";
 import { hangingDisks } from "./hanging-disks.ts";
 import { missingReplicas } from "./missing-replicas.ts";
+import { untrackedWrites } from "./untracked-writes.ts";
 import { closedPorts, missingWays, singleRelayRisks } from "./way-problems.ts";
 
 /** Everything that `statusOf` looks at. */
@@ -267,17 +268,7 @@ const RULES: readonly ((facts: StatusFacts) => Want[])[] = [
   savedInPart,
   foreignPaths,
   endingAtReboot,
-  ({ domains }) =>
-    domains.flatMap(({ name, hostName, untrusted }) => {
-      if (untrusted === undefined) return [];
-      return {
-        code: "TRACKER_NOT_TRUSTED",
-        isUrgent: false,
-        domain: name,
-        host: hostName,
-        says: `The next migration of ${name} compares the whole disk: ${untrusted}`,
-      };
-    }),
+  untrackedWrites,
   unreadyRestarts,
   singleRelayRisks,
   checkProblems,

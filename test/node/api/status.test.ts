@@ -270,7 +270,7 @@ describe("when a user asks for the status", () => {
       "TRACKER_NOT_TRUSTED",
       false,
       { domains: [{ ...domainRow, untrusted: "its host crashed" }] },
-      "compares the whole disk: its host crashed",
+      "web to beta compares the whole disk: its host crashed",
     ],
     [
       "COPY_MISSING",
@@ -279,6 +279,22 @@ describe("when a user asks for the status", () => {
       "web has no replica on a second host",
     ],
   ];
+  test("untracked writes matter only for the copies that would be compared", () => {
+    const says = (row: Partial<typeof domainRow>) =>
+      statusOf({ ...fine, domains: [{ ...domainRow, untrusted: "it ran before", ...row }] })
+        .wants.filter(({ code }) => code === "TRACKER_NOT_TRUSTED")
+        .map((want) => want.says);
+    const beta = { host: "12D3KooWBeta", hostName: "beta" };
+    const protection = [{ ...beta, behindBytes: 0 }];
+    const replicas = ["beta", "gamma"].map((hostName) => ({ hostName, generation: 2 }));
+    expect(says({ replicas: [] })).toEqual([]);
+    expect(says({ protection })).toEqual([]);
+    expect(says({ replicas, protection })).toEqual([expect.stringContaining("web to gamma compares")]);
+    expect(says({ replicas, protection: [beta] })).toEqual([
+      expect.stringContaining("any of beta and gamma"),
+    ]);
+  });
+
   test.each(cases)("the status lists the problem %s (urgent: %s)", (code, isUrgent, facts, says) => {
     const status = statusOf({ ...fine, ...facts });
     expect(status.wants).toEqual([
