@@ -1,11 +1,11 @@
 /** Finds the problems of VMs with automatic failover, for `status`. */
 
 import { toType } from "../../../protocol/command-text.ts";
-import type { DomainRow, Want } from "../../contract/api.ts";
+import type { DomainRow, MemberRow, Want } from "../../contract/api.ts";
 import { formatSize } from "../../system/sizes.ts";
 import { named } from "../words.ts";
 
-type Facts = { domains: readonly DomainRow[] };
+type Facts = { domains: readonly DomainRow[]; members?: readonly Pick<MemberRow, "host" | "state">[] };
 
 /** Reports VMs that are down and cannot fail over now. */
 export function stuckRestarts({ domains }: Facts): Want[] {
@@ -26,15 +26,16 @@ export function stuckRestarts({ domains }: Facts): Want[] {
 }
 
 /** Reports running VMs that would stop if one more host were lost. */
-export function unreadyRestarts({ domains }: Facts): Want[] {
-  return [...domains.flatMap(unready), ...withoutRoom(domains)];
+export function unreadyRestarts({ domains, members = [] }: Facts): Want[] {
+  const revoked = new Set(members.filter(({ state }) => state === "revoked").map(({ host }) => host));
+  return [...domains.flatMap((row) => unready(row, revoked)), ...withoutRoom(domains)];
 }
 
-function unready({ name, hostName, restart }: DomainRow): Want[] {
+function unready({ name, hostName, restart }: DomainRow, revoked: ReadonlySet<string>): Want[] {
   if (restart === undefined || !["ready", "no-copy", "paused"].includes(restart.state)) return [];
   const { state, says, remedy, voters, problem } = restart;
   const want = { code: "RESTART_UNREADY", isUrgent: false, domain: name, host: hostName } as const;
-  const silent = voters.filter(({ answers }) => answers === false).map((voter) => voter.hostName);
+  const silent = voters.filter(({ answers }) => answers === false);
   const wants: Want[] = [];
   if (state !== "ready")
     wants.push({ ...want, says: `${name} would not fail over: ${says}`, ...(remedy && { remedy }) });
@@ -43,10 +44,14 @@ function unready({ name, hostName, restart }: DomainRow): Want[] {
   if (silent.length > 0 && state !== "paused") {
     const answering = voters.length - silent.length;
     const risk = 2 * (answering - 1) < voters.length ? ", so the loss of one more suspends the VM" : "";
+    const awaited = silent.filter(({ host }) => !revoked.has(host)).map((voter) => voter.hostName);
     wants.push({
       ...want,
       says: `${answering} of ${voters.length} voters of ${name} answer${risk}`,
-      remedy: `bring ${named(silent)} up; after ten minutes another member votes instead, if there is one`,
+      remedy:
+        awaited.length > 0
+          ? `bring ${named(awaited)} up; after ten minutes another member votes instead, if there is one`
+          : `a revoked host cannot vote. On ${hostName}, ${toType`sojourn protect ${name} --failover --witness HOST`} lets another member vote; if there is none, let one join, or type ${toType`sojourn end failover ${name}`}`,
     });
   }
   return wants;

@@ -62,6 +62,14 @@ it("with five voters, one more loss suspends the domain only when two are silent
   ]);
 });
 
+it("the remedy for a silent voter does not wait for a revoked host", () => {
+  const voters = ["a", "b", "c"].map((host) => ({ host, hostName: host, answers: host !== "c" }));
+  const remedyIf = (state: "dead" | "revoked") =>
+    unreadyRestarts({ domains: [row("web", { voters })], members: [{ host: "c", state }] })[0]?.remedy;
+  expect(remedyIf("dead")).toContain("bring c up");
+  expect(remedyIf("revoked")).toMatch(/^a revoked host.*--witness HOST.*sojourn end failover web/);
+});
+
 it("only a domain that will not run by itself is urgent", () => {
   const states = [
     "ready",
