@@ -3,6 +3,14 @@
 import { formatSize } from "../system/sizes.ts";
 import { printable } from "./output.ts";
 
+/**
+ * Returns the text that replaces a terminal's present line. It is cut, because a wrapped line could not be replaced.
+ * A serial console reports 0 columns.
+ */
+export function rewritten(line: string, columns: number | undefined): string {
+  return `\r\x1b[K${line.slice(0, (columns || 80) - 1)}`;
+}
+
 export class ProgressLine {
   readonly #title: string;
   #shownMs = performance.now();
@@ -13,11 +21,11 @@ export class ProgressLine {
   }
 
   show(text: () => string): void {
-    const { isTTY, columns = 80 } = process.stderr;
+    const { isTTY, columns } = process.stderr;
     if (performance.now() - this.#shownMs < (isTTY ? 250 : 30_000)) return;
     this.#shownMs = performance.now();
     const line = printable(`${this.#title}: ${text()}`);
-    process.stderr.write(isTTY ? `\r\x1b[K${line.slice(0, columns - 1)}` : `${line}\n`);
+    process.stderr.write(isTTY ? rewritten(line, columns) : `${line}\n`);
     this.#isOpen = isTTY;
   }
 

@@ -7,6 +7,7 @@ import type { Progress } from "../contract/api.ts";
 import { formatSize } from "../system/sizes.ts";
 import { formatDuration, formatOrdinal, formatPercent, formatRough } from "./format.ts";
 import { printable } from "./output.ts";
+import { rewritten } from "./progress-line.ts";
 
 /** The percentage of bytes sent, such as " 41%"; empty if the total is unknown. */
 export function formatShare(progress: Pick<Progress, "sentBytes" | "totalBytes">): string {
@@ -82,8 +83,7 @@ function rewritingPrinter(out: Terminal, title: string): ProgressPrinter {
   return {
     update(progress) {
       const line = printable(`${title}: ${formatProgress(progress)}`);
-      // Cut the line to the terminal's width: a wrapped line could not be rewritten.
-      out.write(`\r\x1b[K${line.slice(0, (out.columns ?? 80) - 1)}`);
+      out.write(rewritten(line, out.columns));
       shown = true;
     },
     end() {

@@ -44,6 +44,13 @@ describe("while a migration runs", () => {
     ]);
   });
 
+  test("a serial console, which reports no width, counts as 80 columns", () => {
+    const written: string[] = [];
+    const terminal = { isTTY: true, columns: 0, write: (text: string) => written.push(text) > 0 };
+    progressPrinter(terminal, "x".repeat(100)).update(progress);
+    expect(written).toEqual([`\r\x1b[K${"x".repeat(79)}`]);
+  });
+
   test("the progress line is rewritten in place on a terminal, never wrapped, and removed at the end", () => {
     const written: string[] = [];
     const terminal = { isTTY: true, columns: 20, write: (text: string) => written.push(text) > 0 };
