@@ -24,6 +24,8 @@ export const PING_MS = 5_000;
 export const SILENCE_MS = 60_000;
 /** Time limit for a call while libvirt still answers pings. A worker may be stuck, say on a dead NFS server. */
 export const CALL_MS = 300_000;
+/** How long libvirt has to close a connection on request. */
+const CLOSE_MS = 5_000;
 /** Calls without a time limit here: they wait for a memory stream, QEMU or a guest agent. Callers set the limit. */
 const OPEN_ENDED: readonly Procedure[] = [
   "DOMAIN_RESTORE_FLAGS",
@@ -43,6 +45,7 @@ export class RpcConnection extends EventEmitter<Events> {
   readonly #pings = setInterval(() => this.#ping(), PING_MS).unref();
   #silentMs = 0;
   #serial = 0;
+  #hasStream = false;
   #loss: LibvirtError | undefined;
 
   private constructor(socket: Socket) {
@@ -97,6 +100,7 @@ export class RpcConnection extends EventEmitter<Events> {
    * has failed, so the caller must ask for the outcome.
    */
   async callWithStream(procedure: Procedure, ...values: readonly Buffer[]): Promise<Writable> {
+    this.#hasStream = true;
     const reply = this.call(procedure, ...values);
     const header = { procedure, type: MESSAGE_TYPE.stream, serial: this.#serial, status: STATUS.continue };
     await reply;
@@ -120,9 +124,19 @@ export class RpcConnection extends EventEmitter<Events> {
     else this.#socket.ref();
   }
 
-  /** Closes the connection. Idempotent. */
+  /** Closes the connection. Idempotent. A pending call or a stream is cut off at once. */
   close(): void {
-    this.#lose("the connection to libvirt was closed");
+    if (this.isClosed) return;
+    if (this.#waiting.size > 0 || this.#hasStream) this.#socket.destroy();
+    else this.#askToClose();
+    this.#end("the connection to libvirt was closed");
+  }
+
+  /** libvirt logs an error for each client that hangs up by itself. */
+  #askToClose(): void {
+    const header = { type: MESSAGE_TYPE.call, serial: ++this.#serial, status: STATUS.ok };
+    this.#socket.write(encodeMessage({ procedure: "CONNECT_CLOSE", ...header }, []));
+    this.#socket.unref().setTimeout(CLOSE_MS, () => this.#socket.destroy());
   }
 
   async #authenticate(): Promise<void> {
@@ -169,10 +183,14 @@ export class RpcConnection extends EventEmitter<Events> {
   }
 
   #lose(text: string, cause?: unknown): void {
+    this.#socket.destroy();
+    this.#end(text, cause);
+  }
+
+  #end(text: string, cause?: unknown): void {
     if (this.#loss !== undefined) return;
     this.#loss = new LibvirtError(text, undefined, { cause });
     clearInterval(this.#pings);
-    this.#socket.destroy();
     for (const { reject } of this.#waiting.values()) reject(this.#loss);
     this.#waiting.clear();
     this.emit("close");

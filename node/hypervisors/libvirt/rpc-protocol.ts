@@ -21,6 +21,7 @@ export const STATUS = { ok: 0, error: 1, continue: 2 } as const;
 /** The program and the number of each procedure. Events are procedures that libvirt sends. */
 const PROCEDURES = {
   CONNECT_OPEN: [REMOTE, 1],
+  CONNECT_CLOSE: [REMOTE, 2],
   CONNECT_GET_VERSION: [REMOTE, 4],
   CONNECT_GET_CAPABILITIES: [REMOTE, 7],
   DOMAIN_CREATE_XML: [REMOTE, 10],

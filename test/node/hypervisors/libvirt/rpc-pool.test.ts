@@ -61,6 +61,25 @@ it("uses a new connection for each call that virtqemud passes on to another daem
   expect(server.calls.filter((call) => call === "CONNECT_OPEN")).toHaveLength(3);
 });
 
+it("asks libvirt to close an unused connection, but cuts off a pending call or a stream", async () => {
+  const server = serve(9_000_000);
+  server.handlers.DOMAIN_DESTROY = () => new Promise(() => {});
+  server.handlers.DOMAIN_MIGRATE_PREPARE_TUNNEL3 = () => [];
+  const closesAfter = async (connection: RpcConnection) => {
+    connection.close();
+    connection.close();
+    // The server has read the last words of one connection when it has opened the next.
+    await libvirt.connect();
+    return server.calls.filter((call) => call === "CONNECT_CLOSE").length;
+  };
+  const [busy, streaming] = [await libvirt.connect(), await libvirt.connect()];
+  const failure = expect(busy.call("DOMAIN_DESTROY")).rejects.toThrow("was closed");
+  await streaming.callWithStream("DOMAIN_MIGRATE_PREPARE_TUNNEL3");
+  expect([await closesAfter(busy), await closesAfter(streaming)]).toEqual([0, 0]);
+  await failure;
+  expect(await closesAfter(await libvirt.connect())).toBe(1);
+});
+
 it("finds libvirtd beside a socket that virtqemud has left behind", async () => {
   serve(9_000_000);
   writeFileSync(join(folder, "virtqemud-sock"), "");

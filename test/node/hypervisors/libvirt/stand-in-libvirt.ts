@@ -26,6 +26,7 @@ export class StandInLibvirt {
   readonly handlers: Partial<Record<Procedure, Handler>> = {
     AUTH_LIST: () => [xdr.int(1), xdr.int(0)],
     CONNECT_OPEN: () => [],
+    CONNECT_CLOSE: () => [],
     CONNECT_DOMAIN_EVENT_CALLBACK_REGISTER_ANY: () => [xdr.int(1)],
   };
   readonly calls: Procedure[] = [];
@@ -99,6 +100,7 @@ export class StandInLibvirt {
       const handler = this.handlers[procedure];
       if (handler === undefined) throw new Error(`the stand-in has no answer to ${procedure}`);
       reply(STATUS.ok, await handler(message.body));
+      if (procedure === "CONNECT_CLOSE") socket.end();
     } catch (error) {
       if (!(error instanceof LibvirtError)) throw error;
       if (error.number === undefined) socket.destroy();
