@@ -91,7 +91,8 @@ describe("NBD server: limits", () => {
     const listed = Array.from({ length: 200 }, (_, i) =>
       exportOf(store, { name: `e${i}`, listed: true, description }),
     );
-    const { address } = await serve([...listed, exportOf(store)]);
+    // The slow client reads 160 MB within its handshake.
+    const { address } = await serve([...listed, exportOf(store)], { handshakeTimeoutMs: 3_600_000 });
     const slow = new RawClient(address);
     slow.socket.pause();
     slow.send("00000003", ...Array.from({ length: 200 }, () => encodeOption(NBD_OPT.LIST)));
