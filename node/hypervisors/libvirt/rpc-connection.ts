@@ -74,7 +74,7 @@ export class RpcConnection extends EventEmitter<Events> {
       await connection.call("CONNECT_OPEN", xdr.optionalString(URI), xdr.int(0));
       return connection;
     } catch (error) {
-      connection.close();
+      connection.#lose("the connection to libvirt was not opened", error);
       throw error;
     }
   }
