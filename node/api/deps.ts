@@ -58,6 +58,7 @@ export type ApiDeps = {
     | "knowCustody"
     | "unfenced"
     | "mayRun"
+    | "isAdoptable"
     | "copies"
     | "knowPlacements"
     | "refuseOutdatedDisks"

@@ -241,13 +241,17 @@ const DOMAINS_AND_HOSTS = {
     ({ domain, reason }) => `it is not certain which host owns ${domain} (${reason}); it stays frozen here`,
     ({ domain }) => `run ${toType`sojourn recover ${domain}`}`,
   ),
-  HOST_EXCLUDED: entry<{ domain: string; dataDir: string }>(
+  HOST_EXCLUDED: entry<{ domain: string; dataDir: string; hasReplica: boolean }>(
     1,
-    "The cluster has revoked this host, and may have restored the VM from its backup.",
-    ({ domain }) =>
-      `${domain} is not started: the cluster no longer admits this host, and may run ${domain} from its backup`,
-    ({ domain, dataDir }) =>
-      `stop the daemon, move host.key out of ${dataDir}, and \`sojourn join\` again. If ${domain} certainly runs nowhere else, type ${toType`sojourn backup ${domain} --forget`}, and run this again`,
+    "The cluster has revoked this host, and may run the VM from a replica or a backup.",
+    ({ domain, hasReplica }) =>
+      `${domain} is not started: the cluster no longer admits this host, and may run ${domain} from ${hasReplica ? "a replica" : "its backup"}`,
+    ({ domain, dataDir, hasReplica }) =>
+      `stop the daemon, move host.key out of ${dataDir}, and \`sojourn join\` again. If ${domain} certainly runs nowhere else, ${
+        hasReplica
+          ? `then type ${toType`sojourn recover ${domain} --adopt --reason TEXT`}. To stay out of the cluster, move cluster.json out too, and type \`sojourn init\` in place of \`join\``
+          : `type ${toType`sojourn backup ${domain} --forget`}, and run this again`
+      }`,
   ),
   HOST_TWICE: entry<{ host: string }>(
     1,

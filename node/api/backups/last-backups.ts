@@ -19,8 +19,9 @@ import type {
 } from "../../contract/api.ts";
 import { type Copy, timeOf } from "../../control/recovery/copies.ts";
 import { restoreAdvice } from "../../control/recovery/recover-report.ts";
+import { NodeError } from "../../errors/errors.ts";
 import type { ApiDeps } from "../deps.ts";
-import { refuseIfExcluded } from "../domains/excluded-host.ts";
+import { Exclusion } from "../domains/excluded-host.ts";
 import { gauge } from "../metric-family.ts";
 import { domainHere } from "../names.ts";
 import { roughly } from "../words.ts";
@@ -66,7 +67,7 @@ export function lastBackupHandlers(
       return plain.start(params, call);
     },
     recover: async (params, call) => {
-      await backups.refuseSecondCopy(params.domain);
+      await backups.refuseSecondCopy(params.domain, { isAdoption: params.adopt !== undefined });
       // Look the backup up first: after an adoption, the VM no longer counts as lost.
       const saved = await backups.ofLostVm(params.domain);
       const report = await plain.recover(params, call);
@@ -95,11 +96,13 @@ export function lastBackupHandlers(
 
 class LastBackups {
   readonly #deps: ApiDeps;
+  readonly #exclusion: Exclusion;
   readonly #records: BackupRecords;
   readonly #asked = new Map<string, { atMs: number; answered: Promise<void> }>();
 
   constructor(deps: ApiDeps) {
     this.#deps = deps;
+    this.#exclusion = new Exclusion(deps);
     this.#records = new BackupRecords(join(deps.dataDir, "last-backups.json"), deps.log);
     // If this host stores backup records for others, fetch the records it missed while down or before joining.
     deps.membership.onChange(({ host, from, to }) => {
@@ -149,11 +152,18 @@ class LastBackups {
     return { domain };
   }
 
-  /** Throws HOST_EXCLUDED if other hosts may have restored this host's VM. */
-  async refuseSecondCopy(query: string): Promise<void> {
-    const vm = await this.#deps.metadata.domains.find(query);
-    if (vm?.owner !== this.#deps.self || (await this.#records.all()).get(vm.id)?.last === undefined) return;
-    await refuseIfExcluded(this.#deps, vm.name);
+  /**
+   * Throws HOST_EXCLUDED if other hosts may have restored or adopted this host's VM, and cannot tell it so. With
+   * `isAdoption`, the operator has said that no replica runs.
+   */
+  async refuseSecondCopy(query: string, { isAdoption = false } = {}): Promise<void> {
+    const { metadata, recovery, self, dataDir } = this.#deps;
+    const vm = await metadata.domains.find(query);
+    if (vm?.owner !== self) return;
+    const hasBackup = (await this.#records.all()).get(vm.id)?.last !== undefined;
+    const hasReplica = !isAdoption && (await recovery.isAdoptable(vm.id));
+    if ((hasBackup || hasReplica) && (await this.#exclusion.isExcluded()))
+      throw new NodeError("HOST_EXCLUDED", { domain: vm.name, dataDir, hasReplica });
   }
 
   async told(): Promise<BackupRecord[]> {

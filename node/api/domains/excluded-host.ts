@@ -1,10 +1,12 @@
 /**
- * Keeps a revoked host from booting a VM that the cluster may have restored from a backup (OWNERSHIP.md §15.10). A host
- * that was down at its revocation is never told. It only finds that members end each connection after the handshake.
+ * Finds out whether the cluster has revoked this host, and so may run its VMs elsewhere (OWNERSHIP.md §15.10). A host that
+ * was down at its revocation is never told. It only finds that members end each connection after the handshake.
  */
 
+import { untilAborted } from "../../../storage/turns.ts";
 import { NodeError } from "../../errors/errors.ts";
 import { NetworkError, NOT_ADMITTED } from "../../transport/errors.ts";
+import { AnswerCache } from "../answer-cache.ts";
 import { revocationOf } from "../cluster/member-rows.ts";
 import type { ApiDeps } from "../deps.ts";
 
@@ -12,19 +14,39 @@ const ASKED_MAX = 8;
 const ANSWER_MS = 3_000;
 /** Try several times: a member whose daemon is stopping also ends a connection, but only once. */
 const ATTEMPTS = 3;
+/** The answer is kept for so long, or each VM of a booting host would wait for the silent members again. */
+const KEPT_MS = 15_000;
 
-/** Throws HOST_EXCLUDED. Silent members do not block the start, or no VM would start after a power cut. */
-export async function refuseIfExcluded(deps: ApiDeps, domain: string): Promise<void> {
-  if (await isExcluded(deps)) throw new NodeError("HOST_EXCLUDED", { domain, dataDir: deps.dataDir });
-}
+export class Exclusion {
+  readonly #deps: ApiDeps;
+  readonly #answers = new AnswerCache(KEPT_MS, () => performance.now());
+  #last = false;
 
-async function isExcluded(deps: ApiDeps): Promise<boolean> {
-  const { self, peers, membership } = deps;
-  if (revocationOf(deps, self) !== undefined) return true;
-  const others = peers.views().map(({ host }) => host);
-  if (others.some((host) => membership.statusOf(host) === "alive")) return false;
-  const answers = await Promise.all(others.slice(0, ASKED_MAX).map((host) => knock(deps, host)));
-  return answers.includes("rejects") && !answers.includes("answers");
+  constructor(deps: ApiDeps) {
+    this.#deps = deps;
+  }
+
+  /** Silent members exclude nobody, or no VM would start after a power cut. */
+  async isExcluded(): Promise<boolean> {
+    this.#last = await this.#ask();
+    return this.#last;
+  }
+
+  /** Returns the last answer if a new one takes longer. */
+  isExcludedWithin(waitMs: number): Promise<boolean> {
+    return untilAborted(this.isExcluded(), AbortSignal.timeout(waitMs)).catch(() => this.#last);
+  }
+
+  async #ask(): Promise<boolean> {
+    const deps = this.#deps;
+    if (revocationOf(deps, deps.self) !== undefined) return true;
+    const others = deps.peers.views().map(({ host }) => host);
+    if (others.some((host) => deps.membership.statusOf(host) === "alive")) return false;
+    const answers = await this.#answers.get("members", () =>
+      Promise.all(others.slice(0, ASKED_MAX).map((host) => knock(deps, host))),
+    );
+    return answers.includes("rejects") && !answers.includes("answers");
+  }
 }
 
 async function knock({ reader }: ApiDeps, host: string): Promise<"answers" | "rejects" | "silent"> {

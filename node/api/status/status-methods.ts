@@ -12,6 +12,7 @@ import { placedState } from "../cluster/placed-rows.ts";
 import type { ApiDeps } from "../deps.ts";
 import { reportsOf } from "../domains/domain-reports.ts";
 import { domainRow, domainRows } from "../domains/domain-rows.ts";
+import { Exclusion } from "../domains/excluded-host.ts";
 import { FailoverNotices } from "../failover/failover-notices.ts";
 import { failoverText } from "../failover/failovers.ts";
 import { restartsOf, withToldRestarts } from "../failover/told-restarts.ts";
@@ -49,6 +50,8 @@ const UNTOLD: ReadonlySet<WantCode> = new Set([
 const LIST_BYTES_MAX = 300 << 10;
 /** Texts are truncated to this length, because the receiving host drops rows that are too long. */
 const TEXT_LENGTH_MAX = 1500;
+/** How long a host without a living member waits to learn whether the others refuse it. */
+const EXCLUSION_MS = 1_000;
 
 type Methods = keyof typeof statusMethods | "migrations" | "rates";
 
@@ -60,6 +63,7 @@ type Sources = {
   health: ClusterHealth;
   checks: OwnChecks;
   notices: Notices;
+  exclusion: Exclusion;
   weakWays(): Promise<WeakWaysOfHost[]>;
 };
 
@@ -72,7 +76,15 @@ export function statusHandlers(
   const notices: Notices = { acknowledgements, failovers: new FailoverNotices(deps, acknowledgements) };
   const metrics = new Metrics(deps, { tried, health, failovers: notices.failovers });
   const asked = new AskedMigrations(deps);
-  const sources: Sources = { since, tried, health, checks, notices, weakWays: clusterWeakWays(deps) };
+  const sources: Sources = {
+    since,
+    tried,
+    health,
+    checks,
+    notices,
+    exclusion: new Exclusion(deps),
+    weakWays: clusterWeakWays(deps),
+  };
   return {
     status: () => status(deps, sources),
     health: async ({ only }) => {
@@ -103,8 +115,9 @@ export function statusHandlers(
 
 async function status(
   deps: ApiDeps,
-  { since, tried, health, checks, notices, weakWays }: Sources,
+  { since, tried, health, checks, notices, weakWays, exclusion }: Sources,
 ): Promise<Status> {
+  const isExcluded = exclusion.isExcludedWithin(EXCLUSION_MS);
   const [told, ownChecks] = await Promise.all([health.forStatus(), checks.list()]);
   const domains = await withToldRestarts(deps, await domainRows(deps));
   return statusOf({
@@ -119,6 +132,7 @@ async function status(
     weakWays: await weakWays(),
     checks: [...ownChecks, ...told.checks],
     told,
+    isExcluded: await isExcluded,
   });
 }
 

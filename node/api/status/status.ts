@@ -78,6 +78,8 @@ export type StatusFacts = {
   ownNetworkProblems?: readonly Want[];
   relays?: readonly RelayQuota[];
   runs?: readonly MaintenanceRun[];
+  /** True if the other members refuse this host. */
+  isExcluded?: boolean;
   /** This host's id. */
   self?: string;
   /** Other hosts' reports on their VMs. */
@@ -137,6 +139,19 @@ function urgentFirst(wants: readonly Want[]): Want[] {
  * come first. Other hosts report a problem too if it names a VM (`ownHealth`).
  */
 const RULES: readonly ((facts: StatusFacts) => Want[])[] = [
+  ({ isExcluded, hostName }) => {
+    if (!isExcluded) return [];
+    return [
+      {
+        code: "HOST_EXCLUDED",
+        isUrgent: true,
+        host: hostName,
+        says: `The cluster no longer admits ${hostName}, and may run its VMs on other hosts`,
+        remedy:
+          "`sojourn list` on a member shows where they run. Stop this daemon, move host.key out of its data folder, and `sojourn join` again",
+      },
+    ];
+  },
   ({ domains }) =>
     domains.flatMap(({ name, conflict }) => {
       if (conflict === undefined) return [];

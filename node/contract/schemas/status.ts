@@ -11,6 +11,7 @@ import { Count, GenerationNumber, Time } from "./values.ts";
 export const WantCode = z.enum([
   "DOMAIN_CONFLICT",
   "HOST_TWICE",
+  "HOST_EXCLUDED",
   "CLOCK_WRONG",
   "HTTP_PORT_TAKEN",
   "DOMAIN_IN_DOUBT",

@@ -339,6 +339,11 @@ export class Recovery {
     return this.#rivals.refuse(domain);
   }
 
+  /** Whether another host may have a copy from which it could adopt this host's VM. */
+  async isAdoptable(domain: string): Promise<boolean> {
+    return (await this.#rivals.hostsThatHad(domain)).some((host) => host !== this.#deps.self);
+  }
+
   /**
    * Checks whether another host owns this VM of this host. If the other host proves that, this host gives the VM up.
    */

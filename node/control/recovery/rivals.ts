@@ -241,7 +241,7 @@ export class Rivals {
     // The rival's chain must prove each generation after `held`. If the rival claims the same generation as this
     // host, that one must be proved, too, so `held` is then the generation before it.
     const held = Math.min(record?.generation ?? 0, generation - 1);
-    const [known, hadIt] = [await custody.chain(domain), await this.#hostsThatHad(domain)];
+    const [known, hadIt] = [await custody.chain(domain), await this.hostsThatHad(domain)];
     const facts = { domain, claim: { owner, generation }, self, held, known, hadIt };
     if (doubtOf(shown.chain, facts, shown.crypto) === undefined) return undefined;
     const vouchers = await vouchersOf(this.#deps, { domain, chain: shown.chain, held });
@@ -255,7 +255,7 @@ export class Rivals {
   async #ask(record: DomainRecord): Promise<Found> {
     const { id } = record;
     const { self, isMember, claimants } = this.#deps;
-    const had = (await this.#hostsThatHad(id)).filter((host) => !this.#isCleared(id, host));
+    const had = (await this.hostsThatHad(id)).filter((host) => !this.#isCleared(id, host));
     const said = new Map<string, Claim>();
     const answers = new Map<string, Claim | "silent" | undefined>();
     const isRival = (claim: Claim): boolean => this.#isRival(claim, record);
@@ -359,14 +359,14 @@ export class Rivals {
    * Returns the hosts that had the VM or a copy of it, or were going to get it from here. Only these hosts can have
    * taken the VM over.
    */
-  async #hostsThatHad(domain: string): Promise<string[]> {
+  async hostsThatHad(domain: string): Promise<string[]> {
     const hosts = (await this.#stays(domain))
       .filter((stay) => stay.domain === domain)
       .map(({ host }) => host);
     return [...new Set(hosts)];
   }
 
-  /** Returns the VMs that `host` could have taken over (the inverse of `#hostsThatHad`), in one batch read. */
+  /** Returns the VMs that `host` could have taken over (the inverse of `hostsThatHad`), in one batch read. */
   async #domainsOf(host: string): Promise<string[]> {
     return (await this.#stays(undefined)).filter((stay) => stay.host === host).map(({ domain }) => domain);
   }
