@@ -45,10 +45,15 @@ export class Definitions {
     this.#log = log;
   }
 
-  /** Throws HYPERVISOR_BAD_SPEC if libvirt has another VM with this one's UUID. Call this before anything is changed. */
-  refuseOther({ config, vbds }: DomainSpec): Promise<void> {
+  /**
+   * Throws HYPERVISOR_BAD_SPEC if libvirt has another VM with this one's UUID. Call this before anything is changed.
+   * A host with a new key still has the VM's definition on `oldDisks`; that goes if the VM arrives in other files.
+   */
+  async makeWay({ config, vbds }: DomainSpec, oldDisks: readonly string[] = []): Promise<void> {
+    const { uuid } = parseLibvirtConfig(config);
     const disks = vbds.map(({ path = "" }) => path);
-    return refuseOtherDefinition(this.#libvirt, parseLibvirtConfig(config).uuid, disks);
+    await refuseOtherDefinition(this.#libvirt, uuid, [...disks, ...oldDisks]);
+    if (oldDisks.length > 0 && !oldDisks.some((path) => disks.includes(path))) await this.take(uuid);
   }
 
   async namesakeOf(config: string): Promise<string | undefined> {

@@ -25,7 +25,6 @@ import {
   isOff,
   type Manager,
   type OutgoingMemory,
-  type RestingDomains,
   type StreamOptions,
 } from "../hypervisor.ts";
 import { announce } from "../qemu/announcement.ts";
@@ -133,7 +132,7 @@ export class LibvirtHypervisor implements Hypervisor, Adoption, Compatibility, M
   readonly #host: CheckedHost;
   readonly #frozen: FrozenGuests;
   readonly #arrivals: Arrivals;
-  readonly resting: RestingDomains;
+  readonly resting: LibvirtRestingDomains;
   readonly files: LibvirtLayers;
   readonly overlays: LibvirtLayers;
   readonly measureMemory: NonNullable<Hypervisor["measureMemory"]>;
@@ -286,10 +285,10 @@ export class LibvirtHypervisor implements Hypervisor, Adoption, Compatibility, M
   }
 
   /** Throws HYPERVISOR_DOMAIN_EXISTS if the VM has a guest. Ends a crashed one that `<on_crash>` has preserved. */
-  async #makeRoom(spec: DomainSpec, uuid: string): Promise<void> {
+  async #makeRoom(spec: DomainSpec, uuid: string, oldDisks?: readonly string[]): Promise<void> {
     const { state } = answered(await this.#ask(uuid));
     if (!isOff(state)) throw new HypervisorError({ code: "HYPERVISOR_DOMAIN_EXISTS", domain: spec.id });
-    await this.#definitions.refuseOther(spec);
+    await this.#definitions.makeWay(spec, oldDisks);
     if (state !== "crashed") return;
     this.#release(spec.id);
     await this.#end(uuid);
@@ -524,7 +523,7 @@ export class LibvirtHypervisor implements Hypervisor, Adoption, Compatibility, M
     const { libvirt, elsewhere, arriving } = this.#deps;
     const { uuid } = parseLibvirtConfig(spec.config);
     const folder = this.#folder(spec.id);
-    await this.#makeRoom(spec, uuid);
+    await this.#makeRoom(spec, uuid, await this.resting.oldDisksOf(spec));
     this.#arrivals.forget(spec.id);
     await folder.create(spec.id, { mode: "incoming", spec });
     const machine = await this.#definitions.settle(spec, "xml");

@@ -44,12 +44,20 @@ export class LibvirtRestingDomains implements RestingDomains {
     await this.#deps.elsewhere.isHere(parseLibvirtConfig(config).uuid);
   }
 
+  /** Returns the disks that this VM has left here, but not those of another VM with its UUID. */
+  async oldDisksOf({ id, config }: DomainSpec): Promise<string[] | undefined> {
+    const { elsewhere, folderOf } = this.#deps;
+    const hasRunHere = (await folderOf(id).domain())?.mode === "boot";
+    return hasRunHere ? elsewhere.oldDisksOf(parseLibvirtConfig(config).uuid) : undefined;
+  }
+
   async arrives(spec: DomainSpec): Promise<void> {
     const { elsewhere, definitions, folderOf } = this.#deps;
-    await definitions.refuseOther(spec);
+    const { uuid } = parseLibvirtConfig(spec.config);
+    await definitions.makeWay(spec, await this.oldDisksOf(spec));
     // The adapter needs this folder to find the VM after libvirt has started it.
     await folderOf(spec.id).create(spec.id, bootedFile(spec));
     await definitions.give(spec, { isNew: true });
-    await elsewhere.isHere(parseLibvirtConfig(spec.config).uuid);
+    await elsewhere.isHere(uuid);
   }
 }

@@ -302,6 +302,20 @@ test("another VM with the same UUID is neither started nor replaced", async () =
   expect(elsewhere.mayBeElsewhere(UUID)).toBe(false);
 });
 
+test("an arrival in new files removes the definition on the VM's old disks, and no other", async () => {
+  host.change("dumpxml--inactive", (xml) => xml.replace(disk, "/srv/old.img"));
+  await elsewhere.leaves(UUID, ["/srv/third.img"]);
+  await expect(hypervisor.migrateIn(spec)).rejects.toThrow("has another VM web");
+  await elsewhere.leaves(UUID, ["/srv/old.img"]);
+  const twin = { ...spec, id: ID.replace("0b", "1c") };
+  await expect(hypervisor.migrateIn(twin)).rejects.toThrow("has another VM web");
+  await expect(hypervisor.resting.arrives(twin)).rejects.toThrow("has another VM web");
+  expect(asked("undefine")).toEqual([]);
+  // The arrival fails later, because this VM's settings have no XML.
+  await expect(hypervisor.migrateIn(spec)).rejects.not.toThrow("has another VM web");
+  expect(asked("undefine")).toEqual(["undefine"]);
+});
+
 test("a domain with a qcow2 image does not start while it lacks blocks", async () => {
   await elsewhere.lacksBlocks(UUID, [disk]);
   const vbds = spec.vbds.map((vbd) => ({ ...vbd, isQcow2: true as const }));
