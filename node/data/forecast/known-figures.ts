@@ -68,7 +68,7 @@ const READ_BYTES_PER_MS = 200e3;
 const MEMORY_REWRITTEN_PER_MS = 1e-5;
 /** Caps the guessed memory write rate at this share of the link's rate, or every large guest would seem busy. */
 const GUESSED_SHARE_OF_LINK = 0.25;
-/** A read of fewer bytes does not show the disk's rate, because most of its time is spent waiting. */
+/** A read or a transfer of fewer bytes shows no rate, because most of its time is spent waiting. */
 const TELLING_BYTES = 1 << 20;
 /** The minimum size or duration at which a transfer's rate is representative of larger transfers. */
 const STEADY: Transfer = { bytes: 8 << 20, ms: 1_500 };
@@ -176,7 +176,7 @@ function linkRate({ moves, links }: Known, { from, to }: Journey): LinkRate | un
 }
 
 function isSteady({ bytes, ms }: Transfer): boolean {
-  return bytes >= STEADY.bytes || ms >= STEADY.ms;
+  return bytes >= STEADY.bytes || (ms >= STEADY.ms && bytes >= TELLING_BYTES);
 }
 
 /** A long time is no proof here: it includes the start of the destination's guest, and the search through unused pages. */

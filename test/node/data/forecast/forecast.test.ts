@@ -156,8 +156,8 @@ describe("when a large guest has never moved", () => {
     expect(forecast.total.likelyMs).toBeLessThan(20_000);
   });
 
-  test("the migration of a tiny guest does not show the link's rate", () => {
-    const little = { ms: 300, bytes: MIB / 2 };
+  test.for([300, 2_000])("the migration of a tiny guest in %i ms does not show the link's rate", (ms) => {
+    const little = { ms, bytes: MIB / 2 };
     const outcome = { disk: little, memory: little, lackedBytes: little.bytes, firstPassBytes: little.bytes };
     const tiny = { ...known(move(1, { outcome })), sampled: sample(5 * MIB) };
     const doubtful = forecastOf(tiny, big, errand)!;
