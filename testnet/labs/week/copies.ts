@@ -11,6 +11,8 @@ import { command, optionOf, type Step } from "./steps.ts";
 
 /** A failed recovery point is tried again after up to 15 s, and the next regular one comes after 10 s. */
 const POINT_WITHIN_MS = 45_000;
+/** So many recovery points in a row may be gone before the command that reads them has started. */
+const REPLACED_MAX = 5;
 
 /** Returns the contents of the files that `show` names on this host; undefined if it has none. */
 export async function filesOn(operator: Operator, host: string): Promise<Contents | undefined> {
@@ -33,6 +35,23 @@ export async function readPoint(operator: Operator, host: string, point: string)
     mustWork: true,
   });
   return readBackup(folder);
+}
+
+/** Reads the host's newest recovery point, if it has one. Takes the next one if that has replaced it meanwhile. */
+export async function readNewestPoint(
+  operator: Operator,
+  host: string,
+): Promise<(SavedFiles & { point: { name: string; at: string } }) | undefined> {
+  for (let replaced = 0; ; replaced++) {
+    const point = (await operator.replicaOn(host))?.point;
+    if (point === undefined) return undefined;
+    try {
+      return { ...(await readPoint(operator, host, point.name)), point };
+    } catch (error) {
+      const isReplaced = (await operator.replicaOn(host))?.point?.at !== point.at;
+      if (!isReplaced || !String(error).includes("POINT_UNKNOWN") || replaced === REPLACED_MAX) throw error;
+    }
+  }
 }
 
 /** Each recovery point that the host lists equals the disks at its time. */

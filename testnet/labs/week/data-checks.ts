@@ -4,7 +4,7 @@ import { readdirSync } from "node:fs";
 import { join } from "node:path";
 import { messageOf } from "../../../protocol/errors.ts";
 import { differenceOf, isSame } from "./contents.ts";
-import { filesOf, readAllPoints, readPoint } from "./copies.ts";
+import { filesOf, readAllPoints, readNewestPoint, readPoint } from "./copies.ts";
 import { eventually, Fault } from "./fault.ts";
 import { checkBases, checkLayersIn } from "./layers.ts";
 import { HOSTS, type Rescued, type Saved } from "./model.ts";
@@ -105,12 +105,11 @@ async function checkReplica(operator: Operator, host: string, reports: Reports):
   leftOn.delete(host);
   const files = filesOf(detail);
   if (files !== undefined && history.at(known.at).some(({ contents }) => isSame(contents, files))) return;
-  // A newer point may replace this one while it is read.
+  // While the next point arrives, the files are a mixture, and only the daemon can read the last one.
   await eventually(async () => {
-    const point = (await operator.replicaOn(host))?.point;
-    if (point === undefined) return;
-    // While the next point arrives, the files are a mixture, and only the daemon can read the last one.
-    const { contents, at } = await readPoint(operator, host, point.name);
+    const read = await readNewestPoint(operator, host);
+    if (read === undefined) return;
+    const { point, contents, at } = read;
     // After a data folder was restored, the name may also be that of a later state, which `backup` then reads.
     const isLater = (await operator.keptOn(host)).some((each) => each.at === at && each.laterStateUntil);
     history.expect(`point ${point.name} on ${host}`, contents, history.at(isLater ? at! : point.at));

@@ -41,7 +41,10 @@ export async function checkReports(operator: Operator): Promise<Reports> {
     for (const text of [
       report.detail.advice,
       report.detail.restart?.remedy,
-      ...wants.map(({ remedy }) => remedy),
+      // The operator who has paused the guest does not follow the advice to resume it.
+      ...wants
+        .filter(({ code }) => !(model.vm.isPaused && code === "DOMAIN_IN_DOUBT"))
+        .map(({ remedy }) => remedy),
     ])
       if (text !== undefined) operator.read(host, text);
   }
@@ -210,7 +213,11 @@ function checkStatus(operator: Operator, where: string, status: Status): Status 
   if (missed.includes(model.vm.owner)) expect(!isFine, "the VM's host is down");
   if (!model.hasOwner) return status;
   expect(has("DOMAIN_CRASHED") === (model.vm.state === "crashed"), `the VM is ${model.vm.state}`);
-  expect(!has("DOMAIN_CONFLICT") && !has("DOMAIN_IN_DOUBT"), `the VM is on ${model.vm.owner}`);
+  // After a minute, status names every paused guest.
+  const isInDoubt = wants.some(
+    ({ code, says }) => code === "DOMAIN_IN_DOUBT" && !(model.vm.isPaused && says.includes(" is frozen on ")),
+  );
+  expect(!has("DOMAIN_CONFLICT") && !isInDoubt, `the VM is on ${model.vm.owner}`);
   return status;
 }
 
