@@ -241,14 +241,14 @@ const DOMAINS_AND_HOSTS = {
     ({ domain, reason }) => `it is not certain which host owns ${domain} (${reason}); it stays frozen here`,
     ({ domain }) => `run ${toType`sojourn recover ${domain}`}`,
   ),
-  HOST_EXCLUDED: entry<{ domain: string; dataDir: string; hasReplica: boolean }>(
+  HOST_EXCLUDED: entry<{ domain: string; dataDir: string; copy: "replica" | "backup" }>(
     1,
     "The cluster has revoked this host, and may run the VM from a replica or a backup.",
-    ({ domain, hasReplica }) =>
-      `${domain} is not started: the cluster no longer admits this host, and may run ${domain} from ${hasReplica ? "a replica" : "its backup"}`,
-    ({ domain, dataDir, hasReplica }) =>
+    ({ domain, copy }) =>
+      `${domain} is not started: the cluster no longer admits this host, and may run ${domain} from its ${copy}`,
+    ({ domain, dataDir, copy }) =>
       `stop the daemon, move host.key out of ${dataDir}, and \`sojourn join\` again. If ${domain} certainly runs nowhere else, ${
-        hasReplica
+        copy === "replica"
           ? `then type ${toType`sojourn recover ${domain} --adopt --reason TEXT`}. To stay out of the cluster, move cluster.json out too, and type \`sojourn init\` in place of \`join\``
           : `type ${toType`sojourn backup ${domain} --forget`}, and run this again`
       }`,

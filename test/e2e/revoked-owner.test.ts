@@ -34,7 +34,7 @@ test("a revoked host boots no VM that has a replica, says why, and its remedy le
   await alpha.start();
   // The unit sojourn-domains runs this command at each boot.
   const { code, stdout, stderr } = await sojourn(alpha, "undrain", "--crashed");
-  expect([code, stdout + stderr]).toEqual([1, expect.stringContaining("may run web from a replica")]);
+  expect([code, stdout + stderr]).toEqual([1, expect.stringContaining("may run web from its replica")]);
   await expect(alpha.call("recover", WEB)).rejects.toMatchObject({ code: "HOST_EXCLUDED" });
   expect((await refusal(alpha, ["start", "web"], "HOST_EXCLUDED")).remedy).toMatch(
     /host.key.*cluster.json.*`sojourn init`/,

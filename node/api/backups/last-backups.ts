@@ -163,7 +163,11 @@ class LastBackups {
     const hasBackup = (await this.#records.all()).get(vm.id)?.last !== undefined;
     const hasReplica = !isAdoption && (await recovery.isAdoptable(vm.id));
     if ((hasBackup || hasReplica) && (await this.#exclusion.isExcluded()))
-      throw new NodeError("HOST_EXCLUDED", { domain: vm.name, dataDir, hasReplica });
+      throw new NodeError("HOST_EXCLUDED", {
+        domain: vm.name,
+        dataDir,
+        copy: hasReplica ? "replica" : "backup",
+      });
   }
 
   async told(): Promise<BackupRecord[]> {

@@ -92,7 +92,7 @@ const EXAMPLES: { [Code in NodeErrorCode]: NodeErrorFacts<Code> } = {
   NO_LEASE: { domain: "web" },
   FUSE_FAILED: { domain: "web", reason: "the fencing process does not answer" },
   DOMAIN_REPLACED: { name: "web", domain: "d1", successor: "d2", host: "beta" },
-  HOST_EXCLUDED: { domain: "web", dataDir: "/var/lib/sojourn", hasReplica: true },
+  HOST_EXCLUDED: { domain: "web", dataDir: "/var/lib/sojourn", copy: "replica" },
   HOST_TWICE: { host: "alpha" },
   DOMAIN_OUTDATED: { domain: "web", states: "beta has a newer replica" },
   HOST_UNKNOWN: { query: "charlie" },
