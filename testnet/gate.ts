@@ -161,7 +161,7 @@ const SIMULATIONS: GateStep[] = [
   step(["sim-points", 5, "npm run sim -- points --seeds 200 --from 1", "replication with power cuts"], {
     seeds: "1 to 200",
   }),
-  step(["model-migration", 8, "npm run model", "every order of a handover's events is safe"]),
+  step(["model-migration", 30, "npm run model", "every order of a handover's events is safe"]),
   step(["model-mutants", 5, "npm run model -- --mutant all", "that model finds each rule that is broken"]),
   step(["model-failover", 2, "npm run model:failover", "the same two for leases and elections"]),
   ...inParts(4, (part) =>

@@ -279,9 +279,10 @@ export function die(draft: Draft, name: HostName, { power }: { power: boolean })
   if (host.journal.domain?.owner !== name) return;
   // A loss of power loses the guest's writes that were not flushed, as on any machine. So for the blocks that the
   // guest wrote here, the contents of the disk count as the newest from now on. Blocks that came from the source must
-  // not be lost.
+  // not be lost, although an untrusted tracker marks them too.
   const newest = draft.truth.newest.map((value, block) => {
-    return (host.tracker.written & (1 << block)) === 0 ? value : host.disk!.now[block]!;
+    const isOwn = draft.truth.writtenOn[block] === name && (host.tracker.written & (1 << block)) !== 0;
+    return isOwn ? host.disk!.now[block]! : value;
   });
   draft.truth = { ...draft.truth, newest };
 }

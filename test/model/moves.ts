@@ -134,11 +134,17 @@ function write(name: HostName, block: number): Move {
         // present. So mark the block as durable here, too.
         host.presence = { ...host.presence, durable: host.presence.durable & ~(1 << block) };
       }
-      const { newest } = draft.truth;
+      const { newest, writtenOn } = draft.truth;
       // Another host may have adopted the domain (taken it over) without this host's knowledge. Then the writes made
       // here do not count as the newest data.
       if (isOusted(draft, host)) return true;
-      draft.truth = { ...draft.truth, writes: value, memory: value, newest: newest.with(block, value) };
+      draft.truth = {
+        ...draft.truth,
+        writes: value,
+        memory: value,
+        newest: newest.with(block, value),
+        writtenOn: writtenOn.with(block, host.name),
+      };
       return true;
     },
   };

@@ -295,6 +295,7 @@ export function adopt(draft: Draft, name: HostName, rival?: HostName, cut?: Cut)
     draft.truth = {
       ...draft.truth,
       newest: newest.map((_, block) => host.disk!.now[block]!),
+      writtenOn: newest.map(() => name),
       memory: host.guest?.memory ?? memory,
       adoptions: adoptions + 1,
       isOff: false,

@@ -172,6 +172,7 @@ export function worldOf({
     links: {},
     truth: {
       newest: values,
+      writtenOn: values.map(() => "A"),
       memory: 1,
       writes: 1,
       ran: 1,

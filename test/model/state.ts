@@ -169,6 +169,8 @@ export type Link = {
 export type Truth = {
   /** For each block, the number of the newest write that the guest got an answer to. */
   newest: readonly number[];
+  /** For each block, the host on which that write was made, or which has adopted the domain since. */
+  writtenOn: readonly HostName[];
   memory: number;
   writes: number;
   /** The highest generation (stay on one host) in which the guest may have run. */
