@@ -1,7 +1,8 @@
 /**
  * Reports each VM's last good backup in `show`, `status` and the metrics. Backups are made on the VM's host or on a
  * replica's host, so this module asks those hosts. To survive their loss, each backup record is also sent to
- * "witnesses": every host of a small cluster, or a fixed few of a large one.
+ * "witnesses": every host of a small cluster, or a fixed few of a large one. It also keeps a revoked host from starting
+ * a VM that the cluster may run from a backup or a replica.
  */
 
 import { join } from "node:path";

@@ -54,7 +54,7 @@ export function domainFamilies(domains: readonly MeasuredDomain[]): MetricFamily
     each("domain_written_bytes", "distinct blocks written since it came here", ({ writtenBlocks }) =>
       writtenBlocks === undefined ? undefined : writtenBlocks * 4096,
     ),
-    each("domain_tracker_trusted", "0: the next migration compares the whole disk", ({ untrusted }) =>
+    each("domain_tracker_trusted", "0: the next migration may compare the whole disk", ({ untrusted }) =>
       untrusted === undefined ? 1 : 0,
     ),
     each("domain_copies", "replicas on other hosts", ({ replicas }) => replicas.length),

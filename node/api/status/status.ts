@@ -148,7 +148,7 @@ const RULES: readonly ((facts: StatusFacts) => Want[])[] = [
         host: hostName,
         says: `The cluster no longer admits ${hostName}, and may run its VMs on other hosts`,
         remedy:
-          "`sojourn list` on a member shows where they run. Stop this daemon, move host.key out of its data folder, and `sojourn join` again",
+          "if nobody has revoked this host, bring up the member that invited it. Otherwise `sojourn list` on a member shows where the VMs run; stop this daemon, move host.key out of its data folder, and `sojourn join` again",
       },
     ];
   },

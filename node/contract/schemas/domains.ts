@@ -103,7 +103,7 @@ export const DomainRow = z.strictObject({
   untrusted: z
     .string()
     .describe(
-      "why it is not certain what was written to the disks: the next migration compares them whole; only the " +
+      "why it is not certain what was written to the disks: the next migration may compare them whole; only the " +
         "VM's own host reports this",
     )
     .exactOptional(),
