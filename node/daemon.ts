@@ -270,11 +270,12 @@ function buildDeps(host: Host): DaemonDeps {
  * automatic failover.
  */
 function buildOwnership(
-  { config, names, paths, identity, metadata, clock, log, shutdown }: Host,
+  { config, names, paths, identity, metadata, clock, log, shutdown, cluster }: Host,
   { gossip, data, maintain }: Pick<DaemonDeps, "gossip" | "data" | "maintain">,
 ): Pick<DaemonDeps, "recovery" | "failover"> {
   const local = { ...names, identity, metadata, log, data: () => data.service() };
-  const recovery = Recovery.over(gossip, { ...local, clock, failover: () => failover });
+  const isExcluded = (): boolean => cluster.keys.isExcluded();
+  const recovery = Recovery.over(gossip, { ...local, clock, isExcluded, failover: () => failover });
   const bypass = new LeaseBypass({
     folder: runFolder("fuse", paths.dataDir),
     journalFile: join(paths.metadata, "CURRENT"),
@@ -289,6 +290,7 @@ function buildOwnership(
       ...leasing,
       shutdown,
       mayRun: (id) => recovery.mayRun(id),
+      isExcluded,
       isExpectedBack: (member) => maintain.isExpectedBack(member),
     }),
   );

@@ -58,7 +58,7 @@ export type ApiDeps = {
     | "knowCustody"
     | "unfenced"
     | "mayRun"
-    | "isAdoptable"
+    | "isExcluded"
     | "copies"
     | "knowPlacements"
     | "refuseOutdatedDisks"

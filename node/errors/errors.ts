@@ -247,7 +247,7 @@ const DOMAINS_AND_HOSTS = {
     ({ domain, copy }) =>
       `${domain} is not started: the cluster no longer admits this host, and may run ${domain} from its ${copy}`,
     ({ domain, dataDir, copy }) =>
-      `if nobody has revoked this host, bring up the member that invited it. Otherwise stop the daemon, move host.key out of ${dataDir}, and \`sojourn join\` again. If ${domain} certainly runs nowhere else, ${
+      `${copy === "backup" ? "if nobody has revoked this host, bring up the member that invited it. Otherwise " : ""}stop the daemon, move host.key out of ${dataDir}, and \`sojourn join\` again. If ${domain} certainly runs nowhere else, ${
         copy === "replica"
           ? `then type ${toType`sojourn recover ${domain} --adopt --reason TEXT`}. To stay out of the cluster, move cluster.json out too, and type \`sojourn init\` in place of \`join\``
           : `type ${toType`sojourn backup ${domain} --forget`}, and run this again`

@@ -57,6 +57,8 @@ export class Admission {
 
   gater(isStopping: () => boolean): ConnectionGater {
     const denies = (peer: PeerId, raw: MultiaddrConnection): boolean => {
+      const key = keyOf(raw);
+      if (key !== undefined) this.#keys?.noteHandshake?.(peer.toString(), key);
       const reason = isStopping()
         ? "this host's daemon is stopping"
         : this.refusal({ timeline: raw.timeline, remotePeer: peer });

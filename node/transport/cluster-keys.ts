@@ -4,6 +4,7 @@
  *
  *    a cluster's secret  admits members, for everything but joining
  *    an invitation       admits any host that holds it and was not revoked, for joining only
+ *    an exclusion key    admits nobody, and tells a former member so
  *
  * A host without a cluster has no keys: it admits no host and dials none.
  */
@@ -11,8 +12,9 @@
 import { hexOf } from "../../protocol/members/statement.ts";
 import type { Clock } from "../system/clock.ts";
 import { type ClusterSecret, SecretSet } from "./cluster-secrets.ts";
+import { exclusionKey, exclusionKeys } from "./exclusion-keys.ts";
 import { sourceOfMultiaddr } from "./handshake-rooms.ts";
-import { type AdmissionKey, type KeyRing, keyIdOf } from "./key-ring.ts";
+import { type AdmissionKey, KEYS_OFFERED_MAX, type KeyRing, keyIdOf } from "./key-ring.ts";
 
 export const JOIN_PROTOCOL = "/sojourn/cluster/join/1.0.0";
 export const MEMBERS_PROTOCOL = "/sojourn/cluster/members/1.0.0";
@@ -33,6 +35,8 @@ export type AdmissionSnapshot = {
   /** The multiaddrs at which the members say that they can be reached. */
   readonly addresses: readonly string[];
   readonly revoked: readonly { host: string; by: string; reason: string }[];
+  /** The former members: revoked hosts, and those that were excluded with one. */
+  readonly excluded?: readonly string[];
   readonly secrets: readonly ClusterSecret[];
   readonly invitations: readonly Invitation[];
 };
@@ -42,6 +46,7 @@ type Known = { key: AdmissionKey; kind: Kind };
 
 export class ClusterKeys implements KeyRing {
   readonly #clock: Clock;
+  readonly #self: string | undefined;
   #members = new Set<string>();
   #sources = new Set<string | undefined>();
   #revoked = new Map<string, string>();
@@ -50,9 +55,16 @@ export class ClusterKeys implements KeyRing {
   #invitations = new Map<string, Invitation>();
   /** Interns the keys in use. Each connection refers to the key that admitted it, so that object must stay the same. */
   readonly #known = new Map<string, Known>();
+  #excluded: readonly string[] = [];
+  /** Made at their first use: the member list may change many times before that. */
+  #exclusionKeys: ReadonlyMap<string, AdmissionKey> | undefined;
+  /** The hosts whose last handshake said that this host is excluded. */
+  readonly #excludedBy = new Set<string>();
 
-  constructor(clock: Clock, snapshot: AdmissionSnapshot) {
+  /** With `self`, each dial also finds out whether the other host has excluded this one. */
+  constructor(clock: Clock, snapshot: AdmissionSnapshot, self?: string) {
     this.#clock = clock;
+    this.#self = self;
     this.update(snapshot);
   }
 
@@ -64,6 +76,24 @@ export class ClusterKeys implements KeyRing {
     );
     this.#secrets = new SecretSet(snapshot.secrets);
     this.#invitations = new Map(snapshot.invitations.map((each) => [hexOf(keyIdOf(each.secret)), each]));
+    this.#excluded = snapshot.excluded ?? [];
+    this.#exclusionKeys = undefined;
+  }
+
+  /** Whether this host's own member list, or a member, says that this host is excluded. */
+  isExcluded(): boolean {
+    if (this.#self !== undefined && this.#excluded.includes(this.#self)) return true;
+    return [...this.#excludedBy].some((host) => this.#members.has(host));
+  }
+
+  /** Call it when this host has joined again. */
+  forgetExclusion(): void {
+    this.#excludedBy.clear();
+  }
+
+  noteHandshake(peer: string, key: AdmissionKey): void {
+    if (this.#isOwnExclusion(peer, key)) this.#excludedBy.add(peer);
+    else if (this.isMemberKey(key)) this.#excludedBy.delete(peer);
   }
 
   /** Whether the key is a cluster secret. If so, the host at the other end of the connection is a member. */
@@ -73,7 +103,11 @@ export class ClusterKeys implements KeyRing {
 
   offer(peer: string | undefined): readonly AdmissionKey[] {
     const mayCome = peer !== undefined && this.#members.has(peer) && !this.#revoked.has(peer);
-    return mayCome ? this.#accepted() : [];
+    const accepted = mayCome ? this.#accepted() : [];
+    const [newest] = accepted;
+    if (this.#self === undefined || newest === undefined || accepted.length >= KEYS_OFFERED_MAX)
+      return accepted;
+    return [exclusionKey(this.#self, newest.secret), ...accepted];
   }
 
   find(id: Uint8Array): AdmissionKey | undefined {
@@ -81,7 +115,7 @@ export class ClusterKeys implements KeyRing {
     const member = this.#accepted().find((key) => hexOf(key.id) === named);
     if (member !== undefined) return member;
     const invitation = this.#invitations.get(named);
-    if (invitation === undefined) return undefined;
+    if (invitation === undefined) return this.#findExclusion(named);
     const { secret, usesLeft, expiresAtMs } = invitation;
     const isOpen = usesLeft > 0 && this.#clock.wallMs() < expiresAtMs;
     return isOpen ? this.#keyOf(secret, "invitation") : undefined;
@@ -90,6 +124,9 @@ export class ClusterKeys implements KeyRing {
   refusal(peer: string, key: AdmissionKey): string | undefined {
     const revoked = this.#revoked.get(peer);
     if (revoked !== undefined) return revoked;
+    // The member ends such a connection, and logs why. It carries no protocol until then.
+    if (this.#isOwnExclusion(peer, key)) return undefined;
+    if (key.excludes !== undefined) return "not a member of the cluster";
     switch (this.#kindOf(key)) {
       case "invitation":
         return undefined;
@@ -102,6 +139,18 @@ export class ClusterKeys implements KeyRing {
 
   isMemberAt(source: string): boolean {
     return this.#sources.has(source);
+  }
+
+  #isOwnExclusion(peer: string, { excludes }: AdmissionKey): boolean {
+    return excludes !== undefined && excludes === this.#self && this.#members.has(peer);
+  }
+
+  #findExclusion(id: string): AdmissionKey | undefined {
+    this.#exclusionKeys ??= exclusionKeys(
+      this.#excluded,
+      this.#secrets.all().map(({ secret }) => secret),
+    );
+    return this.#exclusionKeys.get(id);
   }
 
   #accepted(): AdmissionKey[] {

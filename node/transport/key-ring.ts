@@ -21,6 +21,8 @@ export type AdmissionKey = {
   readonly secret: Uint8Array;
   /** Whether a channel of `protocol` may be opened on a connection under this key. */
   allows(protocol: string): boolean;
+  /** Set if the key admits nobody, and only tells this host that it is excluded (`exclusion-keys.ts`). */
+  readonly excludes?: HostId;
 };
 
 export interface KeyRing {
@@ -33,6 +35,8 @@ export interface KeyRing {
   find(id: Uint8Array): AdmissionKey | undefined;
   /** Returns why this authenticated host is refused under `key`; undefined if it is admitted. */
   refusal(peer: HostId, key: AdmissionKey): string | undefined;
+  /** Called after each handshake, in either direction, with the other host's proven identity. */
+  noteHandshake?(peer: HostId, key: AdmissionKey): void;
   /** Whether the member list has an address with this `source` (see `sourceOf` in `handshake-rooms.ts`). */
   isMemberAt?(source: string): boolean;
 }

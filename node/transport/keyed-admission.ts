@@ -79,7 +79,7 @@ export async function agreeOnKey(
         ? await asDialler(encoded, ring.offer(remotePeer?.toString()))
         : await asListener(encoded, ring);
     keys.set(raw.timeline, agreed.key);
-    keyWasNamed(raw);
+    if (agreed.key.excludes === undefined) keyWasNamed(raw);
     return agreed;
   } finally {
     bytes.unwrap();

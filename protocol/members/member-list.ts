@@ -153,6 +153,14 @@ export class MemberList {
     return this.#derive().revoked;
   }
 
+  /** Returns the former members: the revoked hosts, and those that have lost their chain of admissions. */
+  excluded(): HostId[] {
+    const others = [...this.#known].filter((host) => !this.members().has(host));
+    if (others.length === 0) return [];
+    const waiting = new Set(this.unconfirmed().map(({ host }) => host));
+    return others.filter((host) => !waiting.has(host));
+  }
+
   /** Returns a statement that revoked `host`, to show to that host; undefined if it was not revoked. */
   revocationOf(host: HostId): Uint8Array | undefined {
     if (!this.revoked().has(host)) return undefined;

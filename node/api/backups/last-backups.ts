@@ -2,7 +2,7 @@
  * Reports each VM's last good backup in `show`, `status` and the metrics. Backups are made on the VM's host or on a
  * replica's host, so this module asks those hosts. To survive their loss, each backup record is also sent to
  * "witnesses": every host of a small cluster, or a fixed few of a large one. It also keeps a revoked host from starting
- * a VM that the cluster may run from a backup or a replica.
+ * a VM that the cluster may run from a backup.
  */
 
 import { join } from "node:path";
@@ -22,11 +22,11 @@ import { type Copy, timeOf } from "../../control/recovery/copies.ts";
 import { restoreAdvice } from "../../control/recovery/recover-report.ts";
 import { NodeError } from "../../errors/errors.ts";
 import type { ApiDeps } from "../deps.ts";
-import { Exclusion } from "../domains/excluded-host.ts";
 import { gauge } from "../metric-family.ts";
 import { domainHere } from "../names.ts";
 import { roughly } from "../words.ts";
 import { BackupRecords, lastBackupOf, withoutReplaced } from "./backup-records.ts";
+import { Exclusion } from "./excluded-host.ts";
 
 /** A lost VM's last backup and replicas. `copies` come from live hosts, `published` from its placement record. */
 export type SavedStates = {
@@ -68,7 +68,7 @@ export function lastBackupHandlers(
       return plain.start(params, call);
     },
     recover: async (params, call) => {
-      await backups.refuseSecondCopy(params.domain, { isAdoption: params.adopt !== undefined });
+      await backups.refuseSecondCopy(params.domain);
       // Look the backup up first: after an adoption, the VM no longer counts as lost.
       const saved = await backups.ofLostVm(params.domain);
       const report = await plain.recover(params, call);
@@ -153,22 +153,13 @@ class LastBackups {
     return { domain };
   }
 
-  /**
-   * Throws HOST_EXCLUDED if other hosts may have restored or adopted this host's VM, and cannot tell it so. With
-   * `isAdoption`, the operator has said that no replica runs.
-   */
-  async refuseSecondCopy(query: string, { isAdoption = false } = {}): Promise<void> {
-    const { metadata, recovery, self, dataDir } = this.#deps;
+  /** Throws HOST_EXCLUDED if other hosts may have restored this host's VM, and cannot tell it so. */
+  async refuseSecondCopy(query: string): Promise<void> {
+    const { metadata, self, dataDir } = this.#deps;
     const vm = await metadata.domains.find(query);
-    if (vm?.owner !== self) return;
-    const hasBackup = (await this.#records.all()).get(vm.id)?.last !== undefined;
-    const hasReplica = !isAdoption && (await recovery.isAdoptable(vm.id));
-    if ((hasBackup || hasReplica) && (await this.#exclusion.isExcluded()))
-      throw new NodeError("HOST_EXCLUDED", {
-        domain: vm.name,
-        dataDir,
-        copy: hasReplica ? "replica" : "backup",
-      });
+    if (vm?.owner !== self || (await this.#records.all()).get(vm.id)?.last === undefined) return;
+    if (await this.#exclusion.isLikely())
+      throw new NodeError("HOST_EXCLUDED", { domain: vm.name, dataDir, copy: "backup" });
   }
 
   async told(): Promise<BackupRecord[]> {

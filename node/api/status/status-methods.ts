@@ -12,7 +12,6 @@ import { placedState } from "../cluster/placed-rows.ts";
 import type { ApiDeps } from "../deps.ts";
 import { reportsOf } from "../domains/domain-reports.ts";
 import { domainRow, domainRows } from "../domains/domain-rows.ts";
-import { Exclusion } from "../domains/excluded-host.ts";
 import { FailoverNotices } from "../failover/failover-notices.ts";
 import { failoverText } from "../failover/failovers.ts";
 import { restartsOf, withToldRestarts } from "../failover/told-restarts.ts";
@@ -50,8 +49,6 @@ const UNTOLD: ReadonlySet<WantCode> = new Set([
 const LIST_BYTES_MAX = 300 << 10;
 /** Texts are truncated to this length, because the receiving host drops rows that are too long. */
 const TEXT_LENGTH_MAX = 1500;
-/** How long a host without a living member waits to learn whether the others refuse it. */
-const EXCLUSION_MS = 1_000;
 
 type Methods = keyof typeof statusMethods | "migrations" | "rates";
 
@@ -63,7 +60,6 @@ type Sources = {
   health: ClusterHealth;
   checks: OwnChecks;
   notices: Notices;
-  exclusion: Exclusion;
   weakWays(): Promise<WeakWaysOfHost[]>;
 };
 
@@ -82,7 +78,6 @@ export function statusHandlers(
     health,
     checks,
     notices,
-    exclusion: new Exclusion(deps),
     weakWays: clusterWeakWays(deps),
   };
   return {
@@ -115,9 +110,8 @@ export function statusHandlers(
 
 async function status(
   deps: ApiDeps,
-  { since, tried, health, checks, notices, weakWays, exclusion }: Sources,
+  { since, tried, health, checks, notices, weakWays }: Sources,
 ): Promise<Status> {
-  const isExcluded = exclusion.isExcludedWithin(EXCLUSION_MS);
   const [told, ownChecks] = await Promise.all([health.forStatus(), checks.list()]);
   const domains = await withToldRestarts(deps, await domainRows(deps));
   return statusOf({
@@ -132,7 +126,7 @@ async function status(
     weakWays: await weakWays(),
     checks: [...ownChecks, ...told.checks],
     told,
-    isExcluded: await isExcluded,
+    isExcluded: deps.recovery.isExcluded(),
   });
 }
 

@@ -78,7 +78,7 @@ export type StatusFacts = {
   ownNetworkProblems?: readonly Want[];
   relays?: readonly RelayQuota[];
   runs?: readonly MaintenanceRun[];
-  /** True if the other members refuse this host. */
+  /** True if the cluster has excluded this host. */
   isExcluded?: boolean;
   /** This host's id. */
   self?: string;
@@ -148,7 +148,7 @@ const RULES: readonly ((facts: StatusFacts) => Want[])[] = [
         host: hostName,
         says: `The cluster no longer admits ${hostName}, and may run its VMs on other hosts`,
         remedy:
-          "if nobody has revoked this host, bring up the member that invited it. Otherwise `sojourn list` on a member shows where the VMs run; stop this daemon, move host.key out of its data folder, and `sojourn join` again",
+          "`sojourn list` on a member shows where the VMs run; stop this daemon, move host.key out of its data folder, and `sojourn join` again",
       },
     ];
   },

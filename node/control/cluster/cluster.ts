@@ -149,6 +149,7 @@ export class Cluster {
       members: members.map(({ host }) => host),
       addresses: members.flatMap(({ addresses: { control, data } }) => [...control, ...data]),
       revoked: [...state.list.revoked().values()].map(({ host, by, reason }) => ({ host, by, reason })),
+      excluded: state.list.excluded(),
       secrets: state.secrets.all(),
       invitations: state.invitations,
     };

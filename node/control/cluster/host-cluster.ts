@@ -67,7 +67,7 @@ export class HostCluster {
   private constructor(deps: HostClusterDeps, cluster: Cluster) {
     this.#deps = deps;
     this.cluster = cluster;
-    this.keys = new ClusterKeys(deps.clock, cluster.admission());
+    this.keys = new ClusterKeys(deps.clock, cluster.admission(), cluster.self);
   }
 
   /** Reads this host's cluster from the data folder. Throws CLUSTER_FILE_EXPOSED, CLUSTER_FILE_CORRUPT. */
@@ -186,6 +186,7 @@ export class HostCluster {
     this.cluster.refuseJoining(token.cluster);
     const membership = await requestMembership(token, { identity, log, described: this.#described() });
     await this.cluster.adopt(membership, token);
+    this.keys.forgetExclusion();
     await this.announce();
   }
 

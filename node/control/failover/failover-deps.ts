@@ -41,11 +41,22 @@ export type FailoverDeps = PointsDeps &
     published(domain: string): Published | undefined;
     /** Throws if another host has adopted the VM. */
     mayRun(domain: string): Promise<unknown>;
+    /** Whether this host knows that the cluster has excluded it. */
+    isExcluded(): boolean;
   };
 
 type LocalDeps = Pick<
   FailoverDeps,
-  "metadata" | "log" | "afterBootMs" | "shutdown" | "data" | "leases" | "bypass" | "mayRun" | "isExpectedBack"
+  | "metadata"
+  | "log"
+  | "afterBootMs"
+  | "shutdown"
+  | "data"
+  | "leases"
+  | "bypass"
+  | "mayRun"
+  | "isExcluded"
+  | "isExpectedBack"
 > & {
   identity: Identity;
   hostName: string;

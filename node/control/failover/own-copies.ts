@@ -116,6 +116,8 @@ export class OwnCopies {
     const { data, nowMs, afterBootMs, nameOf, metadata } = this.#deps;
     if ((await metadata.domains.get(domain))?.state === "gone")
       return { obstacle: "the VM was removed, or restored from a backup" };
+    // The revoked hosts of a lost site may be a quorum, and hear of no adoption.
+    if (this.#deps.isExcluded()) return { obstacle: "the cluster no longer admits it" };
     const adopter = adopterOf(this.#deps, domain, claim);
     if (adopter !== undefined) return { obstacle: `${nameOf(adopter.host)} has the VM` };
     const [found, mine] = [await data().recovery.find(domain), await data().recovery.testify(domain)];

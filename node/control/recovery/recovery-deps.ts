@@ -14,6 +14,7 @@ import type { RivalsDeps } from "./rivals.ts";
 
 export type RecoveryDeps = AdoptionDeps &
   ControlDeps<"self" | "hostName" | "metadata" | "log"> & {
+    dataDir: string;
     asker: RecoveryAsker;
     custody: CustodyKeeper;
     data(): { recovery: RecoverySide; status: Pick<StatusSide, "reportAll"> };
@@ -24,6 +25,8 @@ export type RecoveryDeps = AdoptionDeps &
     };
     isMember(host: string): boolean;
     isTwice(host: string): boolean;
+    /** Whether this host knows that the cluster has excluded it. It learns that when it dials a member. */
+    isExcluded(): boolean;
     /**
      * Returns the hosts that say they own the VM. The one with the highest generation (a number that grows with each
      * move) comes first.
@@ -39,7 +42,10 @@ export type RecoveryDeps = AdoptionDeps &
   };
 
 /** The daemon components that `Recovery` depends on, besides the connections with other hosts. */
-export type LocalDeps = Pick<RecoveryDeps, "hostName" | "metadata" | "clock" | "log" | "failover"> & {
+export type LocalDeps = Pick<
+  RecoveryDeps,
+  "hostName" | "dataDir" | "metadata" | "clock" | "log" | "failover" | "isExcluded"
+> & {
   identity: Identity;
   data(): Pick<DataSide, "replication" | "recovery" | "status">;
 };

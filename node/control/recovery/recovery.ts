@@ -332,16 +332,26 @@ export class Recovery {
   /**
    * Checks whether another host has adopted (taken over) a VM of this host. Call it before this host starts, boots or
    * thaws the VM. If another host proves that it has adopted the VM, gives the VM up. Returns the hosts that may have
-   * adopted it and do not answer. Throws OWNERSHIP_UNCERTAIN, HOST_TWICE.
+   * adopted it and do not answer. Throws OWNERSHIP_UNCERTAIN, HOST_TWICE, HOST_EXCLUDED.
    */
   async mayRun(domain: string): Promise<string[]> {
     await this.#started.promise;
-    return this.#rivals.refuse(domain);
+    const silent = await this.#rivals.refuse(domain);
+    // Only now: the dials to those hosts tell this one whether it is excluded.
+    if (this.isExcluded()) await this.#refuseAdoptable(domain);
+    return silent;
   }
 
-  /** Whether another host may have a copy from which it could adopt this host's VM. */
-  async isAdoptable(domain: string): Promise<boolean> {
-    return (await this.#rivals.hostsThatHad(domain)).some((host) => host !== this.#deps.self);
+  isExcluded(): boolean {
+    return this.#deps.isExcluded();
+  }
+
+  /** No member tells an excluded host of an adoption, so each VM with a copy elsewhere may run there. */
+  async #refuseAdoptable(domain: string): Promise<void> {
+    const { metadata, self, dataDir } = this.#deps;
+    const vm = await metadata.domains.get(domain);
+    if (vm?.owner === self && (await this.#rivals.hostsThatHad(domain)).some((host) => host !== self))
+      throw new NodeError("HOST_EXCLUDED", { domain: vm.name, dataDir, copy: "replica" });
   }
 
   /**

@@ -284,6 +284,40 @@ test("after a change of the cluster's secret, hosts with the old one can connect
   expect((await dial(woken, alpha)).peer).toBe(alpha.id);
 });
 
+test("hosts that were away learn of their exclusion, also when their secret has expired", async () => {
+  const alpha = await founded();
+  const [revoked, slept] = [await member(alpha, "revoked"), await member(alpha, "slept")];
+  const admitted = await member(revoked, "admitted");
+  const connection = await dial(revoked, alpha);
+  await changed(alpha, () => names(alpha).includes("admitted"));
+  await connection.close();
+  await revoked.stop();
+  await alpha.cluster.revoke(revoked.id, { reason: "burned", withAdmitted: true });
+  await alpha.cluster.rotateSecret(0);
+  ClusterNode.skewMs = 1_000;
+  const woken = await ClusterNode.start("revoked", revoked.folder);
+  nodes.push(woken);
+  const away = [woken, admitted, slept];
+  expect(away.map(({ keys }) => keys.isExcluded())).toEqual([false, false, false]);
+
+  for (const node of away) await expect(dial(node, alpha)).rejects.toMatchObject({ code: "NETWORK_REFUSED" });
+  await dial(admitted, woken);
+  expect(away.map(({ keys }) => keys.isExcluded())).toEqual([true, true, false]);
+  expect(away.map(({ cluster }) => cluster.secrets()!.all().length)).toEqual([1, 1, 1]);
+
+  await woken.stop();
+  await admitted.join(await alpha.invite());
+  await dial(admitted, alpha);
+  expect(admitted.keys.isExcluded()).toBe(false);
+});
+
+test("a host is not excluded by a member that has never heard of it", async () => {
+  const alpha = await founded();
+  const [early, late] = [await member(alpha, "early"), await member(alpha, "late")];
+  await expect(dial(late, early)).rejects.toMatchObject({ code: "NETWORK_REFUSED" });
+  expect(late.keys.isExcluded()).toBe(false);
+});
+
 test("a restarted host still has its members and secrets, and can invite another host", async () => {
   const alpha = await founded();
   const beta = await member(alpha, "beta");

@@ -60,7 +60,7 @@ export class ClusterNode {
     const audited: AuditEntry[] = [];
     const audit = { add: (entry: AuditEntry) => void audited.push(entry) };
     const cluster = await Cluster.load({ file: join(home, "cluster.json"), identity, clock, log, audit });
-    const keys = new ClusterKeys(clock, cluster.admission());
+    const keys = new ClusterKeys(clock, cluster.admission(), cluster.self);
     const onOffence = (peer: string, kind: string): void => log.warn("offence", { offender: peer, kind });
     const network = new Libp2pNetwork(
       { privateKey: identity.privateKey, log },

@@ -26,6 +26,7 @@ type Facts = {
   adopter?: string;
   state?: "gone";
   isUnable?: boolean;
+  isExcluded?: boolean;
   leaseObstacle?: string;
   freeBytes?: number;
 };
@@ -72,6 +73,7 @@ function copiesWith(facts: Facts, otherParts: object = {}): OwnCopies {
     }),
     pointsOf: async () => ({ points: [] }),
     shutdown: { obstacle: undefined },
+    isExcluded: () => facts.isExcluded ?? false,
     labels: NO_LABELS,
     ...otherParts,
   };
@@ -108,6 +110,7 @@ test.each<[string, Facts]>([
   ["it runs an earlier version of Sojourn", { alpha: "NETWORK_NO_PROTOCOL" }],
   ["migrating to it from alpha, which is up", { mine: RECEIVING, alpha: { isLeaseless: false } }],
   ["restored from a backup", { state: "gone" }],
+  ["the cluster no longer admits it", { isExcluded: true }],
   ["delta has the VM", { adopter: "delta" }],
   ["it has recently failed to boot the VM", { isUnable: true }],
   ["it has no fuse", { leaseObstacle: "it has no fuse" }],

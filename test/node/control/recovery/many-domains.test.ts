@@ -91,6 +91,8 @@ async function startWith(count: number, { rival }: { rival?: string } = {}): Pro
     { links, membership, placements, peers, labels: NO_LABELS } as Parameters<typeof Recovery.over>[0],
     {
       hostName: "alpha",
+      dataDir: "/var/lib/sojourn",
+      isExcluded: () => false,
       metadata,
       clock,
       log: NO_LOG,

@@ -95,6 +95,8 @@ beforeEach(async () => {
     isMember: () => true,
     members: () => [],
     isTwice: () => false,
+    isExcluded: () => false,
+    dataDir: "/var/lib/sojourn",
     isAlive: () => aliveFor-- > 0,
     living: () => ["C"],
     claimants: () => placed,

@@ -1,13 +1,11 @@
 /**
- * Finds out whether the cluster has revoked this host, and so may run its VMs elsewhere (OWNERSHIP.md §15.10). A host that
- * was down at its revocation is never told. It only finds that members end each connection after the handshake.
+ * Asks whether the cluster has excluded this host, and so may have restored its VMs (OWNERSHIP.md §15.10). Members say
+ * so in the handshake. Those of 0.5.0 and earlier only end each connection after it, so that counts too.
  */
 
-import { untilAborted } from "../../../storage/turns.ts";
 import { NodeError } from "../../errors/errors.ts";
 import { NetworkError, NOT_ADMITTED } from "../../transport/errors.ts";
 import { AnswerCache } from "../answer-cache.ts";
-import { revocationOf } from "../cluster/member-rows.ts";
 import type { ApiDeps } from "../deps.ts";
 
 const ASKED_MAX = 8;
@@ -20,26 +18,20 @@ const KEPT_MS = 15_000;
 export class Exclusion {
   readonly #deps: ApiDeps;
   readonly #answers = new AnswerCache(KEPT_MS, () => performance.now());
-  #last = false;
 
   constructor(deps: ApiDeps) {
     this.#deps = deps;
   }
 
   /** Silent members exclude nobody, or no VM would start after a power cut. */
-  async isExcluded(): Promise<boolean> {
-    this.#last = await this.#ask();
-    return this.#last;
+  async isLikely(): Promise<boolean> {
+    const { recovery } = this.#deps;
+    const [isRejected] = await Promise.all([this.#isRejected(), recovery.knowPlacements()]);
+    return isRejected || recovery.isExcluded();
   }
 
-  /** Returns the last answer if a new one takes longer. */
-  isExcludedWithin(waitMs: number): Promise<boolean> {
-    return untilAborted(this.isExcluded(), AbortSignal.timeout(waitMs)).catch(() => this.#last);
-  }
-
-  async #ask(): Promise<boolean> {
+  async #isRejected(): Promise<boolean> {
     const deps = this.#deps;
-    if (revocationOf(deps, deps.self) !== undefined) return true;
     const others = deps.peers.views().map(({ host }) => host);
     if (others.some((host) => deps.membership.statusOf(host) === "alive")) return false;
     const answers = await this.#answers.get("members", () =>
