@@ -213,9 +213,9 @@ test("a host knows whom another one has admitted and since when, and can revoke 
   const beta = await member(alpha, "beta");
   const gamma = await member(beta, "gamma");
   await member(gamma, "delta");
-  await dial(gamma, alpha).catch(() => undefined);
-  await dial(beta, alpha);
   await dial(gamma, beta);
+  await changed(beta, () => names(beta).length === 4);
+  await dial(beta, alpha);
   await changed(alpha, () => names(alpha).length === 4);
   const under = alpha.cluster.list()!.admittedUnder(beta.id);
   expect(under.map(({ name, admittedBy }) => [name, admittedBy]).sort()).toEqual([
