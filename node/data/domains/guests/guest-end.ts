@@ -105,6 +105,8 @@ async function note(
   id: string,
   { self, metadata, domains, migrations, changed, log }: GuestEndDeps,
 ): Promise<boolean> {
+  // Read this before the record: the start-up check takes no lock, and may store a crash while the hypervisor is asked.
+  const { haveBegun } = domains.startUp;
   const record = await metadata.domains.get(id);
   if (record?.owner !== self || (record.state !== "running" && record.state !== "suspended")) return true;
   const { state, isSilent, isRebooting } = await domains.hypervisor(record.hypervisor).status(id);
@@ -117,7 +119,7 @@ async function note(
   if (!isOff(state)) return true;
   if (migrations.outgoing(id) !== undefined) return false;
   // Leave a VM whose disks are not open yet to the checks at the daemon's start, or to its migration.
-  const isEarly = !domains.startUp.haveBegun || migrations.incoming(id) !== undefined;
+  const isEarly = !haveBegun || migrations.incoming(id) !== undefined;
   if (isEarly && domains.vbds.attachment(id) === undefined) return true;
   if (isRebooting) {
     if (migrations.incoming(id) !== undefined) return false;

@@ -23,7 +23,7 @@ type Domains = {
   store(changes: { domain: DomainRecord }): Promise<void>;
 };
 
-/** Delay before libvirt is asked again. After a power cut it may start later than the daemon. */
+/** Delay before the hypervisor is asked again. After a power cut, libvirt or xenstore may start later than the daemon. */
 const AGAIN_MS = 2_000;
 
 export class StartUpChecks {
@@ -45,7 +45,7 @@ export class StartUpChecks {
     return this.#pending.has(id);
   }
 
-  /** Opens the disks of a guest that has run on, or records its end. Repeats that later if libvirt does not answer. */
+  /** Opens the disks of a guest that has run on, or records its end. Repeats that later if the hypervisor does not answer. */
   async begin(record: DomainRecord): Promise<void> {
     await this.#check(record);
     // Ignore the error: the metadata has been closed, because the daemon stops.
@@ -77,13 +77,22 @@ export class StartUpChecks {
       await pause(AGAIN_MS, undefined, { ref: false });
       const known = await metadata.domains.get(id);
       // Ask without the VM's lock: the request may take long.
-      if (known && (await this.#domains.hypervisor(known.hypervisor).status(id)).isSilent) continue;
+      if (known && !(await this.#answers(known))) continue;
       await this.#domains.exclusive(id, async () => {
         const record = await metadata.domains.get(id);
         if (record?.owner !== self || record.generation !== generation) this.#pending.delete(id);
         else if (!this.#domains.jobs.isMoving(id)) await this.#check(record);
       });
     }
+  }
+
+  async #answers({ id, hypervisor }: DomainRecord): Promise<boolean> {
+    const asking = this.#domains.hypervisor(hypervisor).status(id);
+    // The first check has logged the error.
+    return asking.then(
+      ({ isSilent }) => !isSilent,
+      () => false,
+    );
   }
 
   /** Runs the start-up check for one VM. Never rejects. */
@@ -99,10 +108,12 @@ export class StartUpChecks {
           reason: messageOf(error),
         });
       });
+      const wasOn = record.state === "running" || record.state === "suspended";
+      // The check stays pending if the question fails.
+      if (wasOn) this.#pending.add(id);
       const status = await hypervisor.status(id);
       if (status.isSilent && hypervisor.manager !== undefined) this.#pending.add(id);
       else this.#pending.delete(id);
-      const wasOn = record.state === "running" || record.state === "suspended";
       // Another program may have written to the disks since the guest's unseen end. So end the process, whose list of
       // changed blocks lacks those writes. The disks are then compared.
       if (wasOn && status.holdsDisks && !isTheirs(hypervisor, record)) await hypervisor.destroy(id);
