@@ -241,14 +241,14 @@ const DOMAINS_AND_HOSTS = {
     ({ domain, reason }) => `it is not certain which host owns ${domain} (${reason}); it stays frozen here`,
     ({ domain }) => `run ${toType`sojourn recover ${domain}`}`,
   ),
-  HOST_EXCLUDED: entry<{ domain: string; dataDir: string; copy: "replica" | "backup" }>(
+  HOST_EXCLUDED: entry<{ domain: string; dataDir: string; copy: "replica" | "backup" | "original disks" }>(
     1,
     "The cluster has revoked this host, and may run the VM from a replica or a backup.",
     ({ domain, copy }) =>
       `${domain} is not started: the cluster no longer admits this host, and may run ${domain} from its ${copy}`,
     ({ domain, dataDir, copy }) =>
-      `${copy === "backup" ? "if nobody has revoked this host, bring up the member that invited it. Otherwise " : ""}stop the daemon, move host.key out of ${dataDir}, and \`sojourn join\` again. If ${domain} certainly runs nowhere else, ${
-        copy === "replica"
+      `${copy === "backup" ? "if nobody has revoked this host, bring up the member that invited it. Otherwise " : ""}\`sojourn join\` again; a host that was itself revoked must first stop its daemon, and move host.key out of ${dataDir}. If ${domain} certainly runs nowhere else, ${
+        copy !== "backup"
           ? `then type ${toType`sojourn recover ${domain} --adopt --reason TEXT`}. To stay out of the cluster, move cluster.json out too, and type \`sojourn init\` in place of \`join\``
           : `type ${toType`sojourn backup ${domain} --forget`}, and run this again`
       }`,

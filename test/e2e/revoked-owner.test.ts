@@ -16,21 +16,45 @@ async function exclusionOf(host: ClusterHost) {
   return (await host.call("status", {})).wants.find(({ code }) => code === "HOST_EXCLUDED");
 }
 
-/** Gives the host a VM with a replica on beta, and cuts the host's power. */
-async function loseWithVm(host: ClusterHost) {
+/** Gives the host a VM with a replica on beta. */
+async function replicate(host: ClusterHost) {
   await createDomain(host, "web", { fillBytes: MIB, vbdBytes: 4 * MIB, workload: "idle" });
   await host.call("protect", { ...WEB, host: "beta", everyMs: 3_600_000 });
   await until("a point on beta", async () => (await host.call("points", WEB))[0]?.point);
+}
+
+async function cutPower(host: ClusterHost) {
   const guest = (await host.call("show", WEB)).guest!.pid as number;
   await host.kill9();
   process.kill(guest, "SIGKILL");
+}
+
+async function tokenOf(host: ClusterHost) {
+  return JSON.parse((await sojourn(host, "invite", "--json")).stdout).token;
+}
+
+/** Starts the host with a new key, after the `command` that makes one: `init` or `join`. */
+async function withNewKey(host: ClusterHost, ...command: string[]) {
+  await host.stop();
+  const { name, dataDir, ports } = host;
+  for (const file of ["host.key", "cluster.json"]) rmSync(join(dataDir, file));
+  const made = await runSojourn([...command, "--data-dir", dataDir, "--json"]);
+  expect(made.code, made.stderr).toBe(0);
+  const renewed = new ClusterHost({ name, dataDir, ports, hostId: JSON.parse(made.stdout).host, env: {} });
+  onTestFinished(() => renewed.kill9());
+  await renewed.start();
+  return renewed;
 }
 
 test("a revoked host boots no VM that has a replica, says why, and its remedy leads out", async () => {
   const cluster = await Cluster.start({ names: ["beta", "alpha"] });
   onTestFinished(() => cluster.stop());
   const [alpha, beta] = [cluster.host("alpha"), cluster.host("beta")];
-  await loseWithVm(alpha);
+  await replicate(alpha);
+  // The remedy for a VM with only a backup would not lead out here.
+  const backup = await sojourn(alpha, "backup", "web", "--to", join(cluster.folder, "backups"));
+  expect(backup.code, backup.stderr).toBe(0);
+  await cutPower(alpha);
   await until("beta misses alpha", async () =>
     (await beta.call("members", {})).find(({ state }) => state === "dead"),
   );
@@ -53,14 +77,7 @@ test("a revoked host boots no VM that has a replica, says why, and its remedy le
   expect(await until("status names it", () => exclusionOf(alpha))).toMatchObject({ isUrgent: true });
 
   await beta.call("destroy", WEB);
-  await alpha.stop();
-  const { name, dataDir, ports } = alpha;
-  for (const file of ["host.key", "cluster.json"]) rmSync(join(dataDir, file));
-  const init = await runSojourn(["init", "--data-dir", dataDir, "--json"]);
-  expect(init.code, init.stderr).toBe(0);
-  const alone = new ClusterHost({ name, dataDir, ports, hostId: JSON.parse(init.stdout).host, env: {} });
-  onTestFinished(() => alone.kill9());
-  await alone.start();
+  const alone = await withNewKey(alpha, "init");
   await alone.call("recover", ADOPTION);
   expect(await alone.call("show", WEB)).toMatchObject({ state: "running" });
   expect(await exclusionOf(alone)).toBeUndefined();
@@ -71,7 +88,8 @@ test("a lost site's revoked hosts boot no such VM, although they find each other
   const cluster = await Cluster.start({ names: ["beta", "alpha", "gamma"] });
   onTestFinished(() => cluster.stop());
   const [alpha, beta, gamma] = [cluster.host("alpha"), cluster.host("beta"), cluster.host("gamma")];
-  await loseWithVm(alpha);
+  await replicate(alpha);
+  await cutPower(alpha);
   await gamma.kill9();
   for (const host of ["alpha", "gamma"]) await beta.call("revoke", { host, force: true });
   await beta.call("recover", ADOPTION);
@@ -85,4 +103,54 @@ test("a lost site's revoked hosts boot no such VM, although they find each other
   await expect(alpha.call("start", WEB)).rejects.toMatchObject({ code: "HOST_EXCLUDED" });
   await until("a host without VMs says so too", () => exclusionOf(gamma));
   await beta.call("destroy", WEB);
+});
+
+test("a revoked host adopts no VM, although the owner does not answer it", async () => {
+  const cluster = await Cluster.start({ names: ["alpha", "beta"] });
+  onTestFinished(() => cluster.stop());
+  const [alpha, beta] = [cluster.host("alpha"), cluster.host("beta")];
+  await replicate(alpha);
+  await beta.kill9();
+  await alpha.call("revoke", { host: "beta", force: true });
+
+  await beta.start();
+  await expect(beta.call("recover", ADOPTION)).rejects.toMatchObject({ code: "HOST_EXCLUDED" });
+  expect(await beta.call("show", WEB)).toMatchObject({ hostName: "alpha" });
+
+  await alpha.call("destroy", WEB);
+  const alone = await withNewKey(beta, "init");
+  await alone.call("recover", ADOPTION);
+  expect(await alone.call("show", WEB)).toMatchObject({ state: "running" });
+  await alone.call("destroy", WEB);
+});
+
+test("a host that was excluded with another joins again with its key, and starts its VM", async () => {
+  const cluster = await Cluster.start({ names: ["beta", "gamma", "delta"] });
+  onTestFinished(() => cluster.stop());
+  const apart = await Cluster.start({ names: ["alpha"] });
+  onTestFinished(() => apart.stop());
+  const [beta, gamma, delta] = [cluster.host("beta"), cluster.host("gamma"), cluster.host("delta")];
+  const alpha = await withNewKey(apart.host("alpha"), "join", await tokenOf(gamma));
+  const aliveOn = async (host: ClusterHost) =>
+    (await host.call("members", {})).filter(({ state }) => state === "alive").length;
+  for (const host of [alpha, beta, delta])
+    await until("all have met", async () => (await aliveOn(host)) === 4);
+  await replicate(alpha);
+  await cutPower(alpha);
+  await gamma.kill9();
+  await beta.call("revoke", { host: "gamma", withAdmitted: true, force: true });
+  await until("delta has the revocation", async () =>
+    (await delta.call("members", {})).find(({ state }) => state === "revoked"),
+  );
+
+  await alpha.start();
+  await refusal(alpha, ["start", "web"], "HOST_EXCLUDED");
+  // This member has told alpha of the exclusion, and cannot take that back.
+  await beta.kill9();
+  const joined = await sojourn(alpha, "join", await tokenOf(delta));
+  expect(joined.code, joined.stderr).toBe(0);
+  await alpha.call("start", WEB);
+  expect(await alpha.call("show", WEB)).toMatchObject({ state: "running" });
+  expect(await exclusionOf(alpha)).toBeUndefined();
+  await alpha.call("destroy", WEB);
 });

@@ -155,11 +155,13 @@ class LastBackups {
 
   /** Throws HOST_EXCLUDED if other hosts may have restored this host's VM, and cannot tell it so. */
   async refuseSecondCopy(query: string): Promise<void> {
-    const { metadata, self, dataDir } = this.#deps;
+    const { metadata, recovery, self, dataDir } = this.#deps;
     const vm = await metadata.domains.find(query);
     if (vm?.owner !== self || (await this.#records.all()).get(vm.id)?.last === undefined) return;
-    if (await this.#exclusion.isLikely())
-      throw new NodeError("HOST_EXCLUDED", { domain: vm.name, dataDir, copy: "backup" });
+    if (!(await this.#exclusion.isLikely())) return;
+    // A replica's refusal comes first, because `backup --forget` does not lift it.
+    await recovery.mayRun(vm.id);
+    throw new NodeError("HOST_EXCLUDED", { domain: vm.name, dataDir, copy: "backup" });
   }
 
   async told(): Promise<BackupRecord[]> {

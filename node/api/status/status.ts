@@ -148,7 +148,7 @@ const RULES: readonly ((facts: StatusFacts) => Want[])[] = [
         host: hostName,
         says: `The cluster no longer admits ${hostName}, and may run its VMs on other hosts`,
         remedy:
-          "`sojourn list` on a member shows where the VMs run; stop this daemon, move host.key out of its data folder, and `sojourn join` again",
+          "`sojourn list` on a member shows where the VMs run. Then `sojourn join` again; a host that was itself revoked must first stop its daemon, and move host.key out of its data folder",
       },
     ];
   },

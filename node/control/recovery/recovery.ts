@@ -475,14 +475,14 @@ export class Recovery {
 
   /**
    * Adopts the VM at the operator's request. Returns undefined if the two hosts' journals already settle who owns it.
-   * Throws USAGE if the other host answers or is alive, or if another host has a newer copy.
+   * Throws USAGE if the other host answers or is alive, or if another host has a newer copy. Throws HOST_EXCLUDED.
    */
   async #adopt(
     id: string,
     ends: Ends,
     { althoughAlive, althoughOlder = false, ...word }: AdoptRequest,
   ): Promise<{ found: string[]; did: string } | undefined> {
-    const { nameOf, hostName } = this.#deps;
+    const { nameOf, hostName, dataDir } = this.#deps;
     const { peer, mine, theirs, decision } = ends;
     const failover = this.#deps.failover?.();
     const heard = Math.max(ends.heard, (await failover?.beforeAdoption(id)) ?? 0);
@@ -500,6 +500,11 @@ export class Recovery {
     if (rival === undefined && peer !== undefined && althoughAlive !== true)
       await refuseAlive(this.#deps, peer);
     const found = await refuseOlder(this.#deps, id, { mine, althoughOlder, point: word.point });
+    // Only now, as in `mayRun`. To an excluded host, an owner that runs the VM seems to be down.
+    if (this.isExcluded()) {
+      const domain = (await this.#find(id))?.name ?? id;
+      throw new NodeError("HOST_EXCLUDED", { domain, dataDir, copy: "original disks" });
+    }
     const known = Math.max(heard, mine.had ?? 0);
     const choice = (althoughOlder || word.point !== undefined) && { isChosen: true };
     const adopt = () => this.#deps.data().recovery.adopt(id, { ...word, ...choice, heard: known, rival });
