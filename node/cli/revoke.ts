@@ -100,7 +100,16 @@ function formatAdmitted(rows: readonly AdmittedRow[]): string {
   );
 }
 
-function formatRevoked({ host, hostName, members, domains, excluded = [] }: Api["revoke"]["result"]): string {
+function formatRevoked(result: Api["revoke"]["result"]): string {
+  const { host, hostName, members, domains, excluded = [], wasExcluded } = result;
+  if (wasExcluded) {
+    const vms = domains.length === 0 ? "its VMs" : domains.map(({ name }) => name).join(", ");
+    const lines = [
+      `${hostName} (${host}) is revoked here, but the cluster had excluded this host, and may never hear of it: run this on a member too.`,
+      `${hostName} may still run ${vms}. A restore or an adoption here would start a second guest.`,
+    ];
+    return `${lines.map(printable).join("\n")}\n`;
+  }
   const lines = [
     `${hostName} (${host}) is revoked; the cluster has ${formatCount(members, "host")}.`,
     ...(excluded.length === 0 ? [] : [`Excluded with it: ${excluded.join(", ")}.`]),

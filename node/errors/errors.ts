@@ -6,6 +6,7 @@ import { toType } from "../../protocol/command-text.ts";
 import { BACKUP_ERRORS } from "./backup-errors.ts";
 import { ApiError } from "./control-errors.ts";
 import { type Entry, entry } from "./error-entry.ts";
+import { joinAgain, STAY_OUT } from "./excluded-remedies.ts";
 import { FAILOVER_ERRORS } from "./failover-errors.ts";
 import { HOST_ERRORS } from "./host-errors.ts";
 import { LAYER_ERRORS } from "./layer-errors.ts";
@@ -243,13 +244,13 @@ const DOMAINS_AND_HOSTS = {
   ),
   HOST_EXCLUDED: entry<{ domain: string; dataDir: string; copy: "replica" | "backup" | "original disks" }>(
     1,
-    "The cluster has revoked this host, and may run the VM from a replica or a backup.",
+    "The cluster has revoked this host, and may run the VM elsewhere: it is neither started nor adopted here.",
     ({ domain, copy }) =>
       `${domain} is not started: the cluster no longer admits this host, and may run ${domain} from its ${copy}`,
     ({ domain, dataDir, copy }) =>
-      `${copy === "backup" ? "if nobody has revoked this host, bring up the member that invited it. Otherwise " : ""}\`sojourn join\` again; a host that was itself revoked must first stop its daemon, and move host.key out of ${dataDir}. If ${domain} certainly runs nowhere else, ${
+      `${copy === "backup" ? "if nobody has revoked this host, bring up the member that invited it. Otherwise " : ""}${joinAgain(dataDir)}. If ${domain} certainly runs nowhere else, ${
         copy !== "backup"
-          ? `then type ${toType`sojourn recover ${domain} --adopt --reason TEXT`}. To stay out of the cluster, move cluster.json out too, and type \`sojourn init\` in place of \`join\``
+          ? `then type ${toType`sojourn recover ${domain} --adopt --reason TEXT`}. ${STAY_OUT}`
           : `type ${toType`sojourn backup ${domain} --forget`}, and run this again`
       }`,
   ),

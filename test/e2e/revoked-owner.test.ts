@@ -1,8 +1,13 @@
 /** A host that was given up comes back, after another has adopted its replicated VM. */
 
+import { randomUUID } from "node:crypto";
 import { rmSync } from "node:fs";
 import { join } from "node:path";
 import { expect, onTestFinished, test } from "vitest";
+import { openFolder } from "../../node/archive/backup/folder-source.ts";
+import type { RestoreNews } from "../../node/contract/api.ts";
+import { offerFile } from "../../node/data/export/file-link.ts";
+import { closingWith } from "../../node/system/closing.ts";
 import { Cluster, ClusterHost } from "../../testnet/harness/cluster.ts";
 import { until } from "../../testnet/harness/waiting.ts";
 import { runSojourn } from "../node/cli/run-sojourn.ts";
@@ -122,6 +127,87 @@ test("a revoked host adopts no VM, although the owner does not answer it", async
   await alone.call("recover", ADOPTION);
   expect(await alone.call("show", WEB)).toMatchObject({ state: "running" });
   await alone.call("destroy", WEB);
+});
+
+test.each(["while it is down", "while it runs"])(
+  "a host that is revoked %s restores no VM of a member, and its remedy leads out",
+  async (when) => {
+    const cluster = await Cluster.start({ names: ["alpha", "beta"] });
+    onTestFinished(() => cluster.stop());
+    const [alpha, beta] = [cluster.host("alpha"), cluster.host("beta")];
+    await createDomain(alpha, "web", { fillBytes: MIB, vbdBytes: 4 * MIB, workload: "idle" });
+    const folder = join(cluster.folder, "backups");
+    expect((await sojourn(alpha, "backup", "web", "--to", folder)).code).toBe(0);
+    await until("beta knows the VM", async () => (await beta.call("list", {})).length === 1);
+    if (when === "while it is down") await beta.kill9();
+    await alpha.call("revoke", { host: "beta" });
+    if (when === "while it is down") await beta.start();
+    await until("beta knows that it is out", () => exclusionOf(beta));
+
+    const restoring = ["restore", "web", "--from", folder, "--yes"];
+    const { message, remedy } = await refusal(beta, restoring, "RESTORE_REFUSED");
+    expect(message).toContain("no longer admits this host");
+    expect(remedy).toMatch(/on a member.*`sojourn init`/);
+    expect(remedy).not.toContain("sojourn revoke");
+
+    await alpha.call("destroy", WEB);
+    const alone = await withNewKey(beta, "init");
+    const restored = await sojourn(alone, ...restoring);
+    expect(restored.code, restored.stderr).toBe(0);
+  },
+);
+
+test("a restore of a lost VM stops if its host is revoked after the plan", async () => {
+  const cluster = await Cluster.start({ names: ["alpha", "beta"] });
+  onTestFinished(() => cluster.stop());
+  const [alpha, beta] = [cluster.host("alpha"), cluster.host("beta")];
+  await createDomain(beta, "web", { fillBytes: MIB, vbdBytes: 4 * MIB, workload: "idle" });
+  const from = join(cluster.folder, "backups");
+  expect((await sojourn(beta, "backup", "web", "--to", from)).code).toBe(0);
+  await beta.call("destroy", WEB);
+  await beta.call("purge", { ...WEB, onlyCopy: true });
+
+  await using opened = new AsyncDisposableStack();
+  const later = closingWith(opened);
+  const folder = await openFolder(from, later, { dataDir: beta.dataDir, isSalvage: false });
+  const [id, planned] = [randomUUID(), Promise.withResolvers()];
+  const onEvent = (news: RestoreNews) => {
+    if ("socket" in news) later({ close: offerFile(news.socket, folder) });
+    else if ("plan" in news) planned.resolve(news.plan);
+  };
+  const done = beta.call("restore", { ...WEB, id, from }, { onEvent });
+  await Promise.race([planned.promise, done]);
+  await alpha.call("revoke", { host: "beta" });
+  await until("beta knows that it is out", () => exclusionOf(beta));
+  const refused = expect(done).rejects.toThrow("no longer admits this host");
+  await beta.call("confirm-restore", { id, isConfirmed: true });
+  await refused;
+  expect((await beta.call("list", {})).filter(({ state }) => state !== "gone")).toEqual([]);
+});
+
+test("a revoked host gives no VM up, and revokes a member only by force and with a warning", async () => {
+  const cluster = await Cluster.start({ names: ["alpha", "beta"] });
+  onTestFinished(() => cluster.stop());
+  const [alpha, beta] = [cluster.host("alpha"), cluster.host("beta")];
+  await createDomain(alpha, "web", { fillBytes: MIB, vbdBytes: 4 * MIB, workload: "idle" });
+  await until("beta knows the VM", async () => (await beta.call("list", {})).length === 1);
+  await beta.kill9();
+  await alpha.call("revoke", { host: "beta" });
+  await beta.start();
+
+  expect(await sojourn(beta, "revoke", "alpha")).toMatchObject({
+    code: 2,
+    stderr: expect.stringContaining("no longer admits this host"),
+  });
+  await expect(beta.call("purge", WEB)).rejects.toMatchObject({
+    code: "PURGE_REFUSED",
+    message: expect.stringContaining("no longer admits this host"),
+  });
+  const { code, stdout } = await sojourn(beta, "revoke", "alpha", "--force");
+  expect(code).toBe(0);
+  expect(stdout).toContain("alpha may still run web");
+  expect(stdout).not.toContain("sojourn restore");
+  await alpha.call("destroy", WEB);
 });
 
 test("a host that was excluded with another joins again with its key, and starts its VM", async () => {

@@ -7,7 +7,7 @@ import { type Copy, describeCopy } from "../../control/recovery/copies.ts";
 import { NodeError } from "../../errors/errors.ts";
 import type { RestoredState, RestoreTarget } from "../../ipc/restore-side.ts";
 import type { ApiDeps } from "../deps.ts";
-import { revokeFirst } from "../failover/lost-hosts.ts";
+import { joinFirst, revokeFirst } from "../failover/lost-hosts.ts";
 import { domainHere, hostNameOf } from "../names.ts";
 
 /** A VM of the cluster. `host` is its owner, and is absent if no member owns the VM. */
@@ -54,9 +54,10 @@ export async function targetOf(
 
 /**
  * Frees the name of the lost VM for its successor. Call this just before the commit. Throws RESTORE_REFUSED if a host
- * has adopted or restored the VM since the restore was planned.
+ * has adopted or restored the VM since the restore was planned, or the cluster has excluded this host since.
  */
 export async function makeWayFor(deps: ApiDeps, name: string, state: RestoredState): Promise<void> {
+  refuseExcluded(deps, name);
   const lost = (await knownVms(deps)).filter((vm) => vm.name === name || isSameLineage(vm.id, state.domain));
   const owner = lost.find(({ host }) => host !== undefined)?.host;
   if (owner !== undefined) {
@@ -98,8 +99,10 @@ async function existingVm(
   { id, name, host }: KnownVm,
   state: RestoredState,
 ): Promise<ChosenTarget> {
-  if (host !== deps.self && deps.membership.statusOf(host!) !== "alive")
+  if (host !== deps.self && deps.membership.statusOf(host!) !== "alive") {
+    refuseExcluded(deps, name);
     throw new NodeError("RESTORE_REFUSED", { domain: name, ...revokeFirst(hostNameOf(deps, host!)) });
+  }
   const target = { domain: await domainHere(deps, id) };
   if (isSameLineage(id, state.domain)) return { target, name, doubts: [] };
   if (name !== state.name) refuseOther(name, state);
@@ -111,6 +114,7 @@ async function successor(
   { name, lost }: { name: string; lost: readonly KnownVm[] },
   state: RestoredState,
 ): Promise<ChosenTarget> {
+  refuseExcluded(deps, name);
   const doubts: string[] = [];
   const losses: string[] = [];
   // A host that has joined after the revocation does not know the lost VM, but other hosts may have replicas of it.
@@ -140,6 +144,10 @@ function isNewer({ generation, point }: Copy, id: string, state: RestoredState):
   if (id !== state.domain) return true;
   // A migration left this copy behind, so it has all writes of its generation.
   return generation >= (state.generation ?? 0) && state.point !== `${generation}.end`;
+}
+
+function refuseExcluded({ recovery, dataDir }: ApiDeps, domain: string): void {
+  if (recovery.isExcluded()) throw new NodeError("RESTORE_REFUSED", { domain, ...joinFirst(dataDir) });
 }
 
 function refuseOther(domain: string, { name }: RestoredState): never {

@@ -79,7 +79,7 @@ async function revoke(
     signed = [],
   }: Api["revoke"]["params"],
 ): Promise<Api["revoke"]["result"]> {
-  const { cluster, peers, self } = deps;
+  const { cluster, peers, recovery, self } = deps;
   const gone = revokedAs(cluster, query);
   if (gone !== undefined && !cluster.members().some(({ name }) => name === query)) {
     const reason = `${gone.name} was revoked already, by ${peers.nameOf(gone.by)}: ${gone.reason}`;
@@ -89,6 +89,13 @@ async function revoke(
   if (host === self)
     throw new NodeError("USAGE", { reason: "a host cannot revoke itself: run this on another member" });
   const name = peers.nameOf(host);
+  await recovery.knowPlacements();
+  const wasExcluded = recovery.isExcluded();
+  // `force` must work all the same, or a stolen host could prevent its revocation with a lie.
+  if (wasExcluded && !force) {
+    const reason = `the cluster no longer admits this host, so its members may never hear of this: run it on a member. If ${name} is stolen, and has revoked this host, add --force`;
+    throw new NodeError("USAGE", { reason });
+  }
   const domains = domainsOf(deps, host);
   if (domains.length > 0 && !force) {
     const described = domains.map(({ name: domain, copies }) => {
@@ -101,7 +108,14 @@ async function revoke(
   await cluster.revoke(host, { reason, withAdmitted, signed: signed.map(octets) });
   const after = new Set(cluster.members().map((member) => member.host));
   const excluded = before.filter((member) => !after.has(member.host)).map((member) => member.name);
-  return { host, hostName: name, members: after.size, domains, excluded };
+  return {
+    host,
+    hostName: name,
+    members: after.size,
+    domains,
+    excluded,
+    ...(wasExcluded && { wasExcluded }),
+  };
 }
 
 function invitationRow(invitation: Invitation): InvitationRow {

@@ -16,16 +16,17 @@ import type { HostPlacements } from "../../control/placement/host-placements.ts"
 import type { Recovery } from "../../control/recovery/recovery.ts";
 import { NodeError } from "../../errors/errors.ts";
 import type { DataSide } from "../../ipc/data-side.ts";
-import { revokeFirst } from "../failover/lost-hosts.ts";
+import { joinFirst, revokeFirst } from "../failover/lost-hosts.ts";
 import { knownCopies } from "./known-copies.ts";
 
 export type PurgeDeps = {
   self: string;
+  dataDir: string;
   metadata: Metadata;
   peers: Pick<Peers, "nameOf">;
   membership: Pick<HostMembership, "statusOf" | "isMember">;
   placements: Pick<HostPlacements, "view" | "find" | "giveUp">;
-  recovery: Pick<Recovery, "unfenced">;
+  recovery: Pick<Recovery, "unfenced" | "isExcluded">;
   failover: Pick<Failover, "end" | "look">;
   data(): Pick<DataSide, "domains">;
 };
@@ -53,12 +54,15 @@ export async function purge(
 }
 
 /** Frees the name of a lost VM of which this host has no copy. Deletes nothing. */
-function giveUpLost({ placements, membership, peers, self }: PurgeDeps, query: string): Purged {
+function giveUpLost(deps: PurgeDeps, query: string): Purged {
+  const { placements, membership, recovery, peers, self, dataDir } = deps;
   const claim = placements.find(query)?.claim;
   if (claim === undefined) throw new NodeError("DOMAIN_UNKNOWN", { query });
   const { domain, name, host, hostName } = claim;
   if (host !== self && membership.statusOf(host) === "alive")
     throw new NodeError("DOMAIN_ELSEWHERE", { domain: name, host: hostName });
+  if (host !== self && recovery.isExcluded())
+    throw new NodeError("PURGE_REFUSED", { domain: name, ...joinFirst(dataDir) });
   if (host !== self && membership.isMember(host))
     throw new NodeError("PURGE_REFUSED", { domain: name, ...revokeFirst(hostName) });
   placements.giveUp(domain);

@@ -5,7 +5,10 @@
 
 import { toType } from "../../../protocol/command-text.ts";
 import type { DomainRow, MemberRow, Want } from "../../contract/api.ts";
+import { joinAgain, STAY_OUT } from "../../errors/excluded-remedies.ts";
 import { named, roughly } from "../words.ts";
+
+type Refusal = { reason: string; remedy: string };
 
 /** Grace period after the daemon starts, before a host that has sent nothing yet counts as silent. */
 const FIRST_WORD_WITHIN_SECONDS = 60;
@@ -120,10 +123,18 @@ function whatIsLeft(domains: readonly DomainRow[]): string {
 }
 
 /** Explains why the VM of a silent member is neither replaced nor given up. */
-export function revokeFirst(hostName: string): { reason: string; remedy: string } {
+export function revokeFirst(hostName: string): Refusal {
   return {
     reason: `the VM is on ${hostName}, which does not answer, and may still run it or come back with it`,
     remedy: `bring ${hostName} up. If it is off and lost for good, type ${toType`sojourn revoke ${hostName} --force`}, and run this again`,
+  };
+}
+
+/** Explains why an excluded host takes no VM for lost: all members refuse it, and so seem to be down. */
+export function joinFirst(dataDir: string): Refusal {
+  return {
+    reason: "the cluster no longer admits this host, and may still run the VM",
+    remedy: `run this on a member, or ${joinAgain(dataDir)}. ${STAY_OUT}`,
   };
 }
 

@@ -17,6 +17,7 @@ import type {
 } from "../../contract/api.ts";
 import { unlistedCount, unlistedNotice } from "../../contract/unlisted.ts";
 import { NodeError } from "../../errors/errors.ts";
+import { joinAgain } from "../../errors/excluded-remedies.ts";
 import { olderStates } from "../domains/older-rows.ts";
 import { failoverWants } from "../failover/failover-notices.ts";
 import { stuckRestarts, unreadyRestarts } from "../failover/failover-problems.ts";
@@ -147,8 +148,7 @@ const RULES: readonly ((facts: StatusFacts) => Want[])[] = [
         isUrgent: true,
         host: hostName,
         says: `The cluster no longer admits ${hostName}, and may run its VMs on other hosts`,
-        remedy:
-          "`sojourn list` on a member shows where the VMs run. Then `sojourn join` again; a host that was itself revoked must first stop its daemon, and move host.key out of its data folder",
+        remedy: `\`sojourn list\` on a member shows where the VMs run. Then ${joinAgain("its data folder")}`,
       },
     ];
   },

@@ -73,6 +73,10 @@ export const Revoked = z.strictObject({
     .readonly()
     .describe("names of the hosts that are no members any more because it had admitted them")
     .exactOptional(),
+  wasExcluded: z
+    .boolean()
+    .describe("the cluster had excluded this host, so the other hosts may not hear of the revocation")
+    .exactOptional(),
 });
 
 /** A host that the revoked host admitted, directly or indirectly. `withAdmitted` revokes it too. */
