@@ -47,7 +47,7 @@ function parse(args: readonly string[], { write }: Gate): Options {
     .option("--for <duration>", "start no step that would end after this time, such as 60m", duration)
     .addOption(new Option("--status", "only print each step's result and command").conflicts("for"))
     .addOption(
-      new Option("--carry <reason>", "only record why the last passes of these nested steps still hold")
+      new Option("--carry <reason>", "only record why the last passes of these steps still hold")
         .argParser((text) => text.replace(/\s+/g, " ").trim())
         .conflicts(["for", "status"]),
     )
@@ -79,7 +79,7 @@ async function check(options: Options, { root, table, signal, write }: Gate): Pr
   const writePage = (): void => writeFileSync(join(root, RUNS_FILE), report.page());
   if (options.status) write(report.table(wanted));
   else if (options.carry !== undefined) {
-    carryOver(wanted, { record, commit, reason: options.carry });
+    carryOver(wanted, { root, record, commit, reason: options.carry });
     writePage();
   } else {
     const round = new Round({ root, folder, commit, record, endMs, signal, say, onRecorded: writePage });

@@ -25,6 +25,13 @@ export function uncommitted(root: string): string[] {
   return git(root, "diff", "--name-only", "--no-renames", "-z", "HEAD").split("\0").filter(isHashed);
 }
 
+/** Returns the hashed files that differ between two commits, without tests and labs. Throws if a commit is missing. */
+export function productChanges(root: string, from: string, to: string): string[] {
+  return git(root, "diff", "--name-only", "--no-renames", "-z", from, to, "--")
+    .split("\0")
+    .filter((path) => isHashed(path) && !/^(?:test|testnet)\//.test(path));
+}
+
 /** Makes `clone` a clean checkout of the commit. Only the downloads and images in its `.cache` stay. */
 export function checkOut(root: string, clone: string, { id }: Commit): void {
   if (!isPresent(clone)) {

@@ -84,7 +84,21 @@ test("a pass on nested hosts is carried over to one later state of the sources, 
   expect(await repo.check(carry)).toEqual({ code: 0, ran: [] });
 });
 
-test("nothing is carried over without a reason, or if a step is local, new, failed or unsteady", async () => {
+test("a local pass is carried over changes of tests and labs, but not over one of the product", async () => {
+  using repo = Repository.create();
+  repo.steps = [{ name: "local" }];
+  await repo.check();
+  const carry = ["local", "--carry", "only another lab has changed"];
+  repo.commit({ "testnet/lab.ts": "1", "test/lab.test.ts": "1", "docs/guide.md": "1" });
+  expect(await repo.check(carry)).toEqual({ code: 0, ran: [] });
+
+  repo.commit({ "node/test/source.ts": "1" });
+  repo.commit({ "testnet/lab.ts": "2" });
+  expect(await repo.check(carry)).toEqual({ code: 2, ran: [] });
+  expect(repo.output).toContain("node/test/source.ts has changed");
+});
+
+test("nothing is carried over without a reason, or if a step is outdated, new, failed or unsteady", async () => {
   using repo = Repository.create();
   repo.steps = [
     { name: "sound", isNested: true },

@@ -1,5 +1,5 @@
 /**
- * Knows why a host may read the whole disk: by the table "When disks are compared" in docs/guides/replication.md, or to
+ * Knows why a host may read the whole disk: by "When disks are compared" in docs/guides/replication.md, or to
  * make a new copy. A reason stays with a copy until that has been brought up to date.
  */
 
