@@ -115,11 +115,11 @@ async function planOf(
   const dataDir = hasPackage && !isNamed ? packagedDataFolder(root) : dataFolder(options.dataDir);
   const unit = { program: hasPackage ? [PACKAGED_PROGRAM] : programOf(options), dataDir };
   if (isHost && !options.undo) refuseHomeProgram(unit.program, root);
-  const tested = needsTest(options, root) ? stepsToSetUp(libvirtEntries(dataDir), root) : undefined;
+  const tested = needsTest(options, root) ? stepsToSetUp(libvirtEntries(dataDir, root), root) : undefined;
   const own = options.undo || !isHost ? [] : await planSetup(unit, { root, forXen });
-  const hooks = () => (options.libvirt ? [hookEntry(dataDir)] : installedHook(dataDir, root));
+  const hooks = () => (options.libvirt ? [hookEntry(dataDir, root)] : installedHook(dataDir, root));
   const hook = options.undo || tested ? [] : stepsToSetUp(hooks(), root);
-  const removal = () => (isHost ? planRemoval(unit, root) : stepsToUndo(libvirtEntries(dataDir), root));
+  const removal = () => (isHost ? planRemoval(unit, root) : stepsToUndo(libvirtEntries(dataDir, root), root));
   const steps = options.undo ? removal() : [...own, ...hook];
   const none = { before: [], after: [] };
   if (root !== THIS_HOST || steps.every(({ action }) => action === "leave"))

@@ -6,6 +6,7 @@ import { messageOf } from "../../../protocol/errors.ts";
 import { untilAborted } from "../../../storage/turns.ts";
 import { HypervisorError } from "../../hypervisors/errors.ts";
 import type { LibvirtHostOptions } from "../../hypervisors/libvirt/config.ts";
+import { dataMountOf } from "../../hypervisors/libvirt/data-mount.ts";
 import { HOOK_PATH, hasHook, hasLibvirt, hookText } from "../../hypervisors/libvirt/elsewhere.ts";
 import { Libvirt } from "../../hypervisors/libvirt/libvirt.ts";
 import { isRefusal, LibvirtError, unlessRefused } from "../../hypervisors/libvirt/libvirt-error.ts";
@@ -81,10 +82,11 @@ async function examine(
 function lackOfHook(root: string, dataDir: string): Pick<Finding, "state" | "found" | "costs"> | undefined {
   if (!hasHook(root))
     return { state: "missing", found: "without Sojourn's hook", costs: "VMs of libvirt cannot move" };
-  if (readFileSync(join(root, HOOK_PATH), "utf8") === hookText(dataDir, MARK)) return undefined;
+  const wanted = hookText(dataDir, MARK, dataMountOf(dataDir, root));
+  if (readFileSync(join(root, HOOK_PATH), "utf8") === wanted) return undefined;
   return {
     state: "limited",
-    found: "with a hook of another version of Sojourn, or for another data folder",
+    found: "with a hook of another version of Sojourn, or for another mount or another data folder",
     costs: "libvirt may start a VM here that runs on another host",
   };
 }

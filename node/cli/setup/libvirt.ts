@@ -3,6 +3,7 @@
 import { existsSync, readdirSync, readFileSync } from "node:fs";
 import { join } from "node:path";
 import { quietly } from "../../../protocol/errors.ts";
+import { dataMountOf } from "../../hypervisors/libvirt/data-mount.ts";
 import {
   elsewhereFolder,
   folderLine,
@@ -19,12 +20,12 @@ import type { HostEntry } from "./host-entries.ts";
 
 const SERVICES = ["libvirtd", "virtqemud"];
 
-export function hookEntry(dataDir: string): HostEntry {
+export function hookEntry(dataDir: string, root: string): HostEntry {
   const what = "libvirt starts no VM here that is on another host";
   return {
     kind: "file",
     path: HOOK_PATH,
-    text: hookText(dataDir, MARK),
+    text: hookText(dataDir, MARK, dataMountOf(dataDir, root)),
     mode: 0o755,
     label: fileLabel(HOOK_TYPE),
     what,
@@ -32,11 +33,11 @@ export function hookEntry(dataDir: string): HostEntry {
 }
 
 /** Returns all that `setup --libvirt` installs on a host with SELinux. */
-export function libvirtEntries(dataDir: string): HostEntry[] {
+export function libvirtEntries(dataDir: string, root: string): HostEntry[] {
   const what = "SELinux's labels and rules for the hook and the guests' sockets";
   return [
     { kind: "file", path: POLICY_PATH, text: policyText(dataDir), mode: 0o644, what },
-    hookEntry(dataDir),
+    hookEntry(dataDir, root),
   ];
 }
 
@@ -47,7 +48,7 @@ export function libvirtEntries(dataDir: string): HostEntry[] {
 export function installedHook(dataDir: string, root: string): HostEntry[] {
   if (!hasHook(root) || wouldOnlyHarm(dataDir, root)) return [];
   const text = readFileSync(join(root, HOOK_PATH), "utf8");
-  return text.includes(MARK) && text.includes(`\n${folderLine(dataDir)}\n`) ? [hookEntry(dataDir)] : [];
+  return text.includes(MARK) && text.includes(`\n${folderLine(dataDir)}\n`) ? [hookEntry(dataDir, root)] : [];
 }
 
 /**

@@ -63,7 +63,13 @@ export function isChangedUnit({ kind, path }: HostEntry, root: string): boolean 
 export function planRemoval(unit: UnitOptions, root: string): PlannedStep[] {
   const ofDaemon: HostEntry = { kind: "file", ...vifScriptEntry(), what: "xl's script for network cards" };
   return stepsToUndo(
-    [...libvirtEntries(unit.dataDir), ...xenEntries(unit), ofDaemon, FORMER_ENTRY, ...limitEntries(root)],
+    [
+      ...libvirtEntries(unit.dataDir, root),
+      ...xenEntries(unit),
+      ofDaemon,
+      FORMER_ENTRY,
+      ...limitEntries(root),
+    ],
     root,
   );
 }

@@ -1,8 +1,9 @@
 /** Explains why the system could not run the file of a hook. */
 
-import { access, open, readFile, readlink, realpath, stat } from "node:fs/promises";
+import { access, open, readlink, realpath, stat } from "node:fs/promises";
 import { basename, delimiter, join } from "node:path";
 import { toType } from "../../../protocol/command-text.ts";
+import { mountOf, mountsOf } from "../../system/mounts.ts";
 
 /** Explains why the system could not start the hook at `path`, and names the command that helps. */
 export async function whyNotBegun(path: string, error: unknown): Promise<string> {
@@ -31,19 +32,7 @@ export async function whyNotBegun(path: string, error: unknown): Promise<string>
 
 /** Returns the mount point of the file's file system if it is mounted with `noexec`. */
 async function noexecMountOf(path: string): Promise<string | undefined> {
-  const file = await realpath(path);
-  // A sandbox may hide the file. The message then names no mount.
-  const lines = (await readFile("/proc/self/mountinfo", "utf8").catch(() => "")).split("\n");
-  const mounts = lines.flatMap((line) => {
-    const [, , , , point = "", options = ""] = line.split(" ");
-    // The kernel writes blanks and some other characters as octal numbers.
-    const folder = point.replace(/\\(\d{3})/g, (_, octal: string) => String.fromCharCode(parseInt(octal, 8)));
-    const isAbove = folder === "/" || file.startsWith(`${folder}/`);
-    return folder !== "" && isAbove ? [{ folder, options: options.split(",") }] : [];
-  });
-  // If several file systems share a mount point, the last one hides the others.
-  const longest = Math.max(0, ...mounts.map(({ folder }) => folder.length));
-  const mount = mounts.findLast(({ folder }) => folder.length === longest);
+  const mount = mountOf(await realpath(path), mountsOf("self"));
   return mount?.options.includes("noexec") ? mount.folder : undefined;
 }
 

@@ -144,7 +144,7 @@ export function folderLine(dataDir: string): string {
  * Returns the shell lines that make the hook refuse all VMs while its files are unreadable: any VM might be listed
  * there. Missing files block no VM, unless their file system is not mounted.
  */
-function readableLines(dataDir: string): string {
+function readableLines(dataDir: string, mount: string | undefined): string {
   return `cannot_tell() {
   echo "Sojourn cannot tell whether $1 runs on another host, so it does not start here: $2. Mend that, or delete $0 if no domain of this host has ever been Sojourn's" >&2
   exit 1
@@ -158,7 +158,14 @@ while [ -n "$above" ] && [ ! -e "$folder" ]; do
     cannot_tell "$1" "$above is not mounted"
   fi
   above=\${above%/*}
-done`;
+done${mount === undefined ? "" : mountLines(mount)}`;
+}
+
+function mountLines(mount: string): string {
+  return `
+mount=${shellQuoted(mount)}
+[ -e "$folder" ] || mountpoint -q "$mount" ||
+  cannot_tell "$1" "$mount is not mounted (if Sojourn's data folder no longer needs that, type \\\`sojourn setup --libvirt\\\`)"`;
 }
 
 /**
@@ -180,9 +187,9 @@ function shellQuoted(text: string): string {
 
 /**
  * Returns the hook. It refuses only at "prepare", which comes before each start: if it refused at "restore", libvirt 11
- * would delete the VM's saved memory. It must not call libvirt, which waits for it.
+ * would delete the VM's saved memory. It must not call libvirt, which waits for it. `mount`: see `dataMountOf`.
  */
-export function hookText(dataDir: string, mark: string): string {
+export function hookText(dataDir: string, mark: string, mount?: string): string {
   return `#!/bin/sh
 # ${mark}
 # libvirt runs this before it starts a domain. No domain starts that is on another host now, and none on old copies of its
@@ -191,7 +198,7 @@ ${folderLine(dataDir)}
 case $2 in prepare | migrate) ;; *) exit 0 ;; esac
 xml=$(cat)
 ${NOTING_LINES}
-${readableLines(dataDir)}
+${readableLines(dataDir, mount)}
 ${USES_DISK}
 arrives=
 for file in "$folder"/*-*; do

@@ -95,6 +95,6 @@ function groupLines(name: string, types: readonly string[]): string {
   return [`(typeattribute ${name})`, ...members].join("\n");
 }
 
-function withoutLinks(path: string): string {
+export function withoutLinks(path: string): string {
   return existsSync(path) ? realpathSync(path) : join(withoutLinks(dirname(path)), basename(path));
 }

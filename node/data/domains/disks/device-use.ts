@@ -1,11 +1,12 @@
 /** Finds out how this host's kernel uses a device. Such a use does not show as an open file of any process. */
 
-import { readFileSync, realpathSync, statSync } from "node:fs";
+import { realpathSync, statSync } from "node:fs";
 import { basename } from "node:path";
 import { listSysfs, readSysfs, sysfsOf } from "../../../../storage/files/device-number.ts";
 import { isClaimed } from "../../../../storage/files/file-identity.ts";
 import { MappedDevice } from "../../../hypervisors/kernel/mapped-device.ts";
 import { type UpperDevice, uppersOf } from "../../../hypervisors/kernel/upper-devices.ts";
+import { mountsOf } from "../../../system/mounts.ts";
 
 /** In sysfs, each disk that this host's kernel serves to a VM of Xen has a folder here, named `vbd-DOMID-NUMBER`. */
 const XEN_DISKS = "/sys/bus/xen-backend/devices";
@@ -47,14 +48,9 @@ function isInUse(sysfs: string): boolean {
 
 function useOf(sysfs: string): string {
   const number = readSysfs(`${sysfs}/dev`);
-  const lines = readFileSync("/proc/self/mountinfo", "utf8").split("\n");
-  const mount = lines.map((line) => line.split(" ")).find((fields) => fields[2] === number)?.[4];
+  const mount = mountsOf("self").find(({ device }) => device === number);
   if (mount === undefined) return "which its kernel uses, for example as swap space";
-  // The kernel writes blanks and backslashes as octal numbers.
-  const place = mount.replace(/\\([0-7]{3})/g, (_, octal: string) =>
-    String.fromCharCode(Number.parseInt(octal, 8)),
-  );
-  return `which has it mounted at ${place}`;
+  return `which has it mounted at ${mount.folder}`;
 }
 
 /** Returns the number of the Xen domain that may write to this device itself. Undefined if there is none. */

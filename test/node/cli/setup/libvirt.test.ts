@@ -1,12 +1,15 @@
 /** Tests how `sojourn setup` installs and renews libvirt's hook, and what is refused where SELinux is enforced. */
 
+import { execFileSync, spawnSync } from "node:child_process";
 import { existsSync, mkdirSync, mkdtempSync, readFileSync, rmSync, statSync, writeFileSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { dirname, join } from "node:path";
 import { afterEach, beforeEach, expect, test } from "vitest";
+import { dataMountOf } from "../../../../node/hypervisors/libvirt/data-mount.ts";
 import { HOOK_PATH, hookText } from "../../../../node/hypervisors/libvirt/elsewhere.ts";
 import { MARK } from "../../../../node/system/marked-file.ts";
-import { type Outcome, runSojourn } from "../run-sojourn.ts";
+import { mayMount } from "../../../privileges.ts";
+import { EXECUTABLE, type Outcome, runSojourn } from "../run-sojourn.ts";
 
 const DATA = "/var/lib/sojourn";
 const ENFORCE = "sys/fs/selinux/enforce";
@@ -39,6 +42,47 @@ test("`setup --service`, which an update runs, renews the hook of this data fold
   expect(hook()).toBe(earlierHook("/srv/other"));
   put(HOOK_PATH, earlierHook(DATA));
   await setUp("--service");
+  expect(hook()).toBe(hookText(DATA, MARK));
+});
+
+test.skipIf(!mayMount())(
+  "the hook lets no VM start while a data folder without a line in fstab is not mounted",
+  async () => {
+    // The hook runs in this machine's root, so the data folder has the same path in both.
+    const mount = join(root, "tank data");
+    const dataDir = join(mount, "sojourn");
+    mkdirSync(mount);
+    const start = (text: string) => {
+      put("hook", text);
+      return spawnSync("sh", [join(root, "hook"), "web", "prepare"], {
+        input: "<domain/>",
+        encoding: "utf8",
+      });
+    };
+    execFileSync("mount", ["-t", "tmpfs", "none", mount]);
+    let text: string;
+    try {
+      expect((await setUp("--libvirt", "--data-dir", "/tank data/sojourn")).code).toBe(0);
+      expect(hook()).toBe(hookText("/tank data/sojourn", MARK, "/tank data"));
+      text = hookText(dataDir, MARK, dataMountOf(dataDir, "/"));
+      expect(start(text)).toMatchObject({ status: 0, stderr: "" });
+    } finally {
+      execFileSync("umount", [mount]);
+    }
+    const { status, stderr } = start(text);
+    expect(status).toBe(1);
+    expect(stderr).toContain(`${mount} is not mounted`);
+    expect(stderr).toContain("`sojourn setup --libvirt`");
+    expect(start(hookText(dataDir, MARK, dataMountOf(dataDir, "/"))).status).toBe(0);
+  },
+);
+
+test.skipIf(!mayMount())("the hook asks for no mount that only `setup`'s sandbox has", () => {
+  mkdirSync(join(root, DATA), { recursive: true });
+  const place = ["--root", root, "--program", "/usr/bin/sojourn", "--data-dir", DATA];
+  const command = [process.execPath, EXECUTABLE, "setup", "--yes", "--libvirt", ...place];
+  const script = 'mount --bind "$0" "$0" && exec "$@"';
+  execFileSync("unshare", ["--mount", "sh", "-c", script, join(root, DATA), ...command]);
   expect(hook()).toBe(hookText(DATA, MARK));
 });
 

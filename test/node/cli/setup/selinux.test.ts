@@ -88,7 +88,7 @@ function deny(what: string, { atMs = Date.now() + 1000, permissive = 0 } = {}): 
 }
 
 function setUp(test = host.test): Promise<void> {
-  return installAndTest(stepsToSetUp(libvirtEntries(DATA), host.root), { ...host, test });
+  return installAndTest(stepsToSetUp(libvirtEntries(DATA, host.root), host.root), { ...host, test });
 }
 
 function failing(denial = 'svirt_t svirt_t unix_stream_socket path="/d/sojourn"'): () => Promise<void> {
@@ -113,7 +113,7 @@ describe("setup", () => {
     );
     expect(await doctor()).toMatch(/^ok/);
     expect(settingsUnlessSelinux("{}", host.root)).toBe("{}");
-    expect(unloadCommands(stepsToUndo(libvirtEntries(DATA), host.root))).toEqual([
+    expect(unloadCommands(stepsToUndo(libvirtEntries(DATA, host.root), host.root))).toEqual([
       ["semodule", "--remove", "sojourn"],
     ]);
   });
