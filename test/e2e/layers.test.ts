@@ -4,11 +4,20 @@
  */
 
 import { randomBytes } from "node:crypto";
-import { appendFileSync, existsSync, readdirSync, statSync, truncateSync, writeFileSync } from "node:fs";
+import {
+  appendFileSync,
+  existsSync,
+  mkdirSync,
+  readdirSync,
+  readFileSync,
+  statSync,
+  truncateSync,
+  writeFileSync,
+} from "node:fs";
 import { mkdtemp, rm } from "node:fs/promises";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
-import { afterAll, beforeAll, describe, expect, test } from "vitest";
+import { afterAll, beforeAll, describe, expect, onTestFinished, test } from "vitest";
 import type { HopReport } from "../../node/contract/api.ts";
 import { backingOf } from "../../node/hypervisors/backing-chain.ts";
 import { Cluster, type ClusterHost } from "../../testnet/harness/cluster.ts";
@@ -116,10 +125,32 @@ describe.skipIf(!CAN_RUN_QEMU || !isInstalled("qemu-img"))("QEMU VMs on shared b
     await cluster.formed();
   });
 
+  test("send no layer before `pre-migrate` has agreed, and run `failed` if they end", async () => {
+    const [hooks, calls] = [join(alpha.dataDir, "hooks"), file("calls")];
+    onTestFinished(() => rm(hooks, { recursive: true }));
+    mkdirSync(hooks, { recursive: true, mode: 0o755 });
+    const install = (name: string, code: number): void =>
+      writeFileSync(join(hooks, name), `#!/bin/sh\necho ${name} >>${calls}\nexit ${code}\n`, { mode: 0o755 });
+    install("pre-migrate", 1);
+    install("failed", 0);
+    await expect(migrate("one", alpha, beta)).rejects.toThrow("pre-migrate refused");
+    expect(existsSync(onBeta("one"))).toBe(false);
+
+    install("pre-migrate", 0);
+    const options = { bandwidth: [{ bytesPerSecond: 1 << 20 }] };
+    const moved = alpha.call("migrate", { domain: "one", to: "beta", options });
+    const cancelled = expect(moved).rejects.toMatchObject({ code: "MIGRATION_CANCELLED" });
+    await partOnBeta(0);
+    await alpha.call("cancel", { domain: "one" });
+    await cancelled;
+    await until("the hook `failed` has run", () => readFileSync(calls, "utf8").includes("failed"));
+    expect(readFileSync(calls, "utf8")).toBe("pre-migrate\npre-migrate\nfailed\n");
+  });
+
   test("keep what has arrived of a layer over a cancel, a cut link and a killed daemon", async () => {
     const slowly = { domain: "one", to: "beta", options: { bandwidth: [{ bytesPerSecond: 1 << 20 }] } };
     const cancelled = alpha.call("migrate", slowly).catch((error: unknown) => error);
-    await partOnBeta(1 << 20);
+    await partOnBeta((await partOnBeta(0)) + (1 << 20));
     expect((await alpha.call("show", { domain: "one" })).migration).toMatchObject({ phase: "layers" });
     await alpha.call("cancel", { domain: "one" });
     expect(await cancelled).toMatchObject({ code: "MIGRATION_CANCELLED" });

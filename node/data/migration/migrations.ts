@@ -32,6 +32,7 @@ import { checkStayed, hadNoRoom, reportOf } from "./source/outcome.ts";
 import { type OutgoingDeps, outgoingContext, type SharedTurns } from "./source/outgoing-deps.ts";
 import { OutgoingMigration } from "./source/outgoing-migration.ts";
 import { PointFirst, type PointFirstDeps } from "./source/point-first.ts";
+import { PreMigrate } from "./source/pre-migrate.ts";
 import type { Prelude } from "./source/prelude.ts";
 import { type ThawDeps, untilMayRun, wouldThaw } from "./thaw.ts";
 import { Turn } from "./turn.ts";
@@ -50,7 +51,7 @@ export type MigrationsDeps = CopiesDeps &
     freezer: Pick<Freezer, "isThawedSoon">;
   };
 
-type SentFirst = { layers: LayersFirst | undefined; point?: PointFirst };
+type SentFirst = { hook: PreMigrate; layers: LayersFirst | undefined; point?: PointFirst };
 
 export class Migrations {
   readonly #deps: MigrationsDeps;
@@ -305,10 +306,18 @@ export class Migrations {
 
   /** Begins the migration whose turn has come. Throws the error for its caller if it cannot begin. */
   async #begin(place: MigrationPlace): Promise<void> {
+    const hook = new PreMigrate(this.#deps, place);
+    await this.#sendAndStart(place, hook).catch((error: unknown) => {
+      hook.failed(error);
+      throw error;
+    });
+  }
+
+  async #sendAndStart(place: MigrationPlace, hook: PreMigrate): Promise<void> {
     const { domain } = place.record;
-    const layers = await this.#sendLayers(place);
+    const layers = await this.#sendLayers(place, hook);
     const point = new PointFirst(this.#deps, place);
-    if (!(await point.isWorthwhile())) return this.#start(place, { layers });
+    if (!(await point.isWorthwhile())) return this.#start(place, { hook, layers });
     // Another request for this VM may have got here first.
     this.#refusePrelude({ id: domain, name: place.names.domain });
     this.#preludes.set(domain, point);
@@ -317,11 +326,9 @@ export class Migrations {
       if (place.record.bandwidth !== undefined) point.limitBandwidth(place.record.bandwidth);
       const obstacle = place.offWith ?? (await this.#obstacle(place));
       if (obstacle !== undefined) throw obstacle;
+      await hook.ask();
       await point.send(() => this.#queue.look());
-      await this.#start(place, { layers, point }).catch((error: unknown) => {
-        point.failed(error);
-        throw error;
-      });
+      await this.#start(place, { hook, layers, point });
     } finally {
       if (this.#preludes.get(domain) === point) this.#preludes.delete(domain);
     }
@@ -362,7 +369,7 @@ export class Migrations {
   }
 
   /** Sends the layers that the destination lacks. Returns undefined for a VM without layers. */
-  async #sendLayers(place: MigrationPlace): Promise<LayersFirst | undefined> {
+  async #sendLayers(place: MigrationPlace, hook: PreMigrate): Promise<LayersFirst | undefined> {
     const { domains, metadata } = this.#deps;
     const { domain } = place.record;
     if (layersOf((await metadata.domains.get(domain)) ?? { config: "" }).length === 0) return undefined;
@@ -372,9 +379,9 @@ export class Migrations {
       const obstacle = await this.#obstacle(place);
       if (obstacle !== undefined) throw obstacle;
       await awaitDisks(this.#deps, domain);
-      await layers.send(await domains.exclusive(domain, () => this.#movable(domain)), () =>
-        this.#queue.look(),
-      );
+      const record = await domains.exclusive(domain, () => this.#movable(domain));
+      await hook.ask();
+      await layers.send(record, () => this.#queue.look());
       return layers;
     } finally {
       this.#preludes.delete(domain);
@@ -384,7 +391,7 @@ export class Migrations {
   async #depart(
     place: MigrationPlace,
     domain: DomainRecord,
-    { layers, point }: SentFirst,
+    { hook, layers, point }: SentFirst,
   ): Promise<OutgoingMigration> {
     const { domains, metadata, self } = this.#deps;
     const { migration, destination } = place.record;
@@ -419,7 +426,7 @@ export class Migrations {
     this.#outgoing.set(domain.id, outgoing);
     void outgoing.ended.then(() => this.#left(outgoing));
     try {
-      await outgoing.start(effects);
+      await outgoing.start(effects, hook);
     } catch (error) {
       // Stop the migration properly: a caller of `cancel` may already wait for its outcome.
       await outgoing.stop();

@@ -32,7 +32,7 @@ import { HandoverRecords } from "./handover-records.ts";
 import { hadNoRoom, type Names, type Outcome } from "./outcome.ts";
 import type { OutgoingDeps, SharedTurns } from "./outgoing-deps.ts";
 import type { PointFirst } from "./point-first.ts";
-import { askPreMigrate } from "./pre-migrate.ts";
+import type { PreMigrate } from "./pre-migrate.ts";
 import type { Resting } from "./source-deps.ts";
 import { SourceDriver } from "./source-driver.ts";
 import type { SourceFigures } from "./source-figures.ts";
@@ -46,7 +46,7 @@ export class OutgoingMigration {
   mayDropPoints = false;
   /** Set this before `start` if layers were sent for this migration. */
   layersSent: HopReport["layers"];
-  /** Set this before `start` if the migration began with a point, and so has run the hook `pre-migrate`. */
+  /** Set this before `start` if the migration began with a point. */
   pointFirst: PointFirst | undefined;
   /** Set this before `start`: the options of this migration that replace the host's settings. */
   pause: Partial<PauseSettings> = {};
@@ -158,12 +158,11 @@ export class OutgoingMigration {
     return phase === "handing-over" || phase === "post-copy";
   }
 
-  /** Starts the migration. Throws MIGRATION_FAILED if the operator's `pre-migrate` hook refuses it. */
-  async start(effects: readonly SourceEffect[]): Promise<void> {
+  /** Starts the migration. A new one has a `hook`, and throws MIGRATION_FAILED if that refuses it. */
+  async start(effects: readonly SourceEffect[], hook?: PreMigrate): Promise<void> {
     const { domains, log, faults, clock, cores, network, keptMemory } = this.#deps;
     const { context } = this;
-    if (this.#initial.phase === "negotiating" && this.pointFirst === undefined)
-      await askPreMigrate(this.#deps, this.#facts());
+    await hook?.ask();
     const attachment = await this.#attachment();
     await this.#records.open();
     if (this.#initial.phase !== "negotiating") await this.#foretold.resume();

@@ -7,14 +7,12 @@ import { messageOf } from "../../../../protocol/errors.ts";
 import { BLOCK_SIZE_BYTES, blockCountOf } from "../../../../protocol/units.ts";
 import { untilAborted } from "../../../../storage/turns.ts";
 import type { Forecast, MigrationSummary } from "../../../contract/api.ts";
-import type { HookFacts } from "../../hooks/hooks.ts";
 import { PointTally } from "../../replication/point-tally.ts";
 import type { CopyAhead, Replication } from "../../replication/replication.ts";
 import { retrying } from "../../transfer/connection.ts";
 import type { MigrationPlace } from "../migration-place.ts";
 import { beginsWithPoint, type LongCopyDeps } from "./long-copy.ts";
 import type { OutgoingDeps } from "./outgoing-deps.ts";
-import { askPreMigrate } from "./pre-migrate.ts";
 import { Prelude } from "./prelude.ts";
 import type { SourceFigures } from "./source-figures.ts";
 
@@ -56,11 +54,10 @@ export class PointFirst extends Prelude {
 
   /**
    * Resolves when the destination has the point, or takes none. `linkChanged` is called when the link is lost or is back.
-   * Throws the refusal of the hook `pre-migrate`, and the error that took the migration off the queue.
+   * Throws the error that took the migration off the queue.
    */
   async send(linkChanged: () => void): Promise<void> {
     const { clock } = this.#deps;
-    await askPreMigrate(this.#deps, this.#hookFacts);
     const beganMs = clock.nowMs();
     this.#rate.atMs = beganMs;
     const timer = setInterval(() => this.#look(linkChanged), PROGRESS_EVERY_MS);
@@ -69,19 +66,11 @@ export class PointFirst extends Prelude {
         signal: this.place.signal,
         goesOnAfter: () => true,
       });
-    } catch (error) {
-      this.failed(error);
-      throw error;
     } finally {
       clearInterval(timer);
       this.place.isResting = false;
       this.#durationMs = clock.nowMs() - beganMs;
     }
-  }
-
-  /** Call this if the migration ends before its pre-copy, because `pre-migrate` has run. */
-  failed(error: unknown): void {
-    void this.#deps.hooks.run("failed", { ...this.#hookFacts, reason: messageOf(error) });
   }
 
   summary(): MigrationSummary {
@@ -193,19 +182,6 @@ export class PointFirst extends Prelude {
       linkChanged();
     }
     this.place.tell();
-  }
-
-  get #hookFacts(): HookFacts {
-    const { record, names } = this.place;
-    const { domain, migration, generation } = record;
-    return {
-      domain,
-      name: names.domain,
-      migration,
-      from: this.#deps.hostName,
-      to: names.to,
-      generation: generation + 1,
-    };
   }
 }
 
