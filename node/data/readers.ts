@@ -17,6 +17,11 @@ export class Readers {
     return { backups: this.#backups, trials: this.#trials };
   }
 
+  /** Returns the ids of the VMs that a backup or a test boot reads now. */
+  domains(): string[] {
+    return [...this.#backups.domainsRead(), ...this.#trials.domainsRead()];
+  }
+
   async start(): Promise<void> {
     await this.#backups.start();
     await this.#trials.start();

@@ -80,9 +80,13 @@ export class Backups implements BackupSide {
     await Promise.all(this.#open.all().map((backup) => backup.end("the daemon is stopping")));
   }
 
+  domainsRead(): string[] {
+    return this.#open.domains();
+  }
+
   begin(request: BackupRequest): Promise<ServedPoint> {
     const backup = new Reading<string | undefined>();
-    return this.#open.add(request.id, backup, async () => {
+    return this.#open.add(request, backup, async () => {
       const { instant, source } = await this.#instantOf(request, (reason) => backup.end(reason));
       backup.defer(() => instant.close());
       this.#instants.set(backup, instant);

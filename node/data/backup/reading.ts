@@ -60,14 +60,18 @@ export class Reading<Outcome> {
 }
 
 /** The backups or test boots of a host, by the ids that their callers have chosen. */
-export class Readings<R extends Pick<Reading<unknown>, "open">> {
-  readonly #all = new Map<string, R>();
+export class Readings<R extends Pick<Reading<unknown>, "open" | "isEnding">> {
+  readonly #all = new Map<string, { domain: string; reading: R }>();
 
   /** Opens the reading. It is listed from the beginning, so that it can be ended meanwhile. */
-  async add<T>(id: string, reading: R, open: () => Promise<T>): Promise<T> {
+  async add<T>(
+    { id, domain }: { id: string; domain: string },
+    reading: R,
+    open: () => Promise<T>,
+  ): Promise<T> {
     if (this.#all.has(id))
       throw new NodeError("USAGE", { reason: `another operation already uses the id ${id}` });
-    this.#all.set(id, reading);
+    this.#all.set(id, { domain, reading });
     try {
       return await reading.open(open);
     } catch (error) {
@@ -77,7 +81,7 @@ export class Readings<R extends Pick<Reading<unknown>, "open">> {
   }
 
   get(id: string): R | undefined {
-    return this.#all.get(id);
+    return this.#all.get(id)?.reading;
   }
 
   delete(id: string): void {
@@ -85,6 +89,11 @@ export class Readings<R extends Pick<Reading<unknown>, "open">> {
   }
 
   all(): R[] {
-    return [...this.#all.values()];
+    return [...this.#all.values()].map(({ reading }) => reading);
+  }
+
+  /** Returns the ids of the VMs whose readings have not been ended. */
+  domains(): string[] {
+    return [...this.#all.values()].filter(({ reading }) => !reading.isEnding).map(({ domain }) => domain);
   }
 }

@@ -11,6 +11,7 @@ import { fullDisksOf, fullPathsOf } from "../domains/disks/full-disks.ts";
 import { LackingBlocks } from "../domains/disks/lacking-blocks.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
 import type { Migrations } from "../migration/migrations.ts";
+import type { Readers } from "../readers.ts";
 import type { Replication } from "../replication/replication.ts";
 
 export type StatusServiceDeps = {
@@ -18,6 +19,7 @@ export type StatusServiceDeps = {
   domains: HostDomains;
   migrations: Migrations;
   replication: Replication;
+  readers: Pick<Readers, "domains">;
   /** Called when a guest has ended and its record does not say so yet. */
   ended(domain: string): void;
 };
@@ -145,7 +147,9 @@ export class StatusService implements StatusSide {
   async transfers(): Promise<{ restored: string[]; read: string[] }> {
     const { jobs } = this.#deps.domains;
     const restored = jobs.list(["restore", "import"]).map(({ id }) => id);
-    return { restored, read: [...jobs.list(["backup", "export"]).map(({ id }) => id), ...jobs.pinned()] };
+    const exported = jobs.list(["backup", "export"]).map(({ id }) => id);
+    // The backup of a VM that is off, and a reader of a set-aside point, have neither a job nor such a pin.
+    return { restored, read: [...new Set([...exported, ...jobs.pinned(), ...this.#deps.readers.domains()])] };
   }
 
   async usage(): Promise<ProcessUsage> {

@@ -73,9 +73,13 @@ export class Trials implements TrialSide {
     await Promise.all(this.#open.all().map((trial) => trial.finish("cut-short", "the daemon is stopping")));
   }
 
+  domainsRead(): string[] {
+    return this.#open.domains();
+  }
+
   async begin(request: TrialRequest): Promise<BegunTrial> {
     const trial = new Trial(this.#deps, request);
-    const begun = await this.#open.add(request.id, trial, async () => {
+    const begun = await this.#open.add(request, trial, async () => {
       await this.#copyOf(request.domain);
       return trial.boot();
     });

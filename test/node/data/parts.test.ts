@@ -1,5 +1,6 @@
 /** The data process as a whole, with the real drivers of migrations, replication, checks and backups. */
 
+import { randomUUID } from "node:crypto";
 import { readFileSync } from "node:fs";
 import { join } from "node:path";
 import { expect, test } from "vitest";
@@ -44,6 +45,18 @@ test.each(["stop", "kill"] as const)("a replication goes on after a %s of either
     await alpha.point(id);
   }
   expect(await firstBytes(beta, id)).toEqual([7, 7, 0, 0]);
+});
+
+test("the backup of a VM that is off counts as work that a maintenance must wait for", async () => {
+  const { alpha } = await startHosts();
+  const id = await alpha.create();
+  const { backups, domains, status } = alpha.service;
+  await domains.destroy(id);
+  const request = { id: randomUUID(), domain: id };
+  expect(await backups.begin(request)).toMatchObject({ source: "off" });
+  expect((await status.transfers()).read).toEqual([id]);
+  await backups.end(request.id);
+  expect((await status.transfers()).read).toEqual([]);
 });
 
 test("a replica is checked, backed up and adopted", async () => {
