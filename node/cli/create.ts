@@ -173,7 +173,7 @@ function wishFrom(name: string | undefined, options: CreateCliOptions): CreateRe
   if (params.hypervisor !== "wasm" || isAskedFor) return { params };
   const hasImage = params.vbds.some(({ image }) => image !== undefined);
   if (!hasImage) return { params, isUnnamed: true };
-  const note = `this is a test guest, which writes test data over its copy of the image. To boot the image instead: ${toType`sojourn destroy ${params.name}`}, then create it with --hypervisor qemu (or xen) and --memory`;
+  const note = `this is a test guest, which writes test data over its copy of the image. To boot the image instead: ${removal(params.name)}, then create it with --hypervisor qemu (or xen) and --memory`;
   return { params, notes: [note] };
 }
 
@@ -191,8 +191,13 @@ async function testGuestNote(
   const real = own.map((kind) => `--hypervisor ${kind}`);
   if (real.length === 0) return [];
   return [
-    `this is a test guest, which writes test data. For a real machine: ${toType`sojourn destroy ${name}`}, then create it with ${real.join(" or ")}`,
+    `this is a test guest, which writes test data. For a real machine: ${removal(name)}, then create it with ${real.join(" or ")}`,
   ];
+}
+
+/** Returns the commands that end a new VM, and free its name. */
+function removal(name: string): string {
+  return `${toType`sojourn destroy ${name}`} and ${toType`sojourn destroy ${name} --purge --only-copy`}`;
 }
 
 /**

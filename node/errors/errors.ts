@@ -400,14 +400,15 @@ const REFUSALS = {
         ? `${toType`sojourn create NAME --hypervisor KIND --memory SIZE --image ${path} --flatten`} copies its current contents to a new raw disk, without its snapshots`
         : "make a raw image of it with `qemu-img convert -O raw`"),
   ),
-  VBD_BUSY: entry<{ vbd: string; holder: string; domain?: string; remedy?: string }>(
+  VBD_BUSY: entry<{ vbd: string; holder: string; domain?: string; id?: string; remedy?: string }>(
     1,
     "Another VM or program uses the disk, or this host itself.",
     ({ vbd, holder }) => `${vbd} is in use by ${holder}`,
-    ({ domain, remedy = "stop whatever uses it, and try again" }) =>
-      domain === undefined
+    // Only the id is safe to type: a restored VM has the name of the VM whose old copy may hold the file.
+    ({ domain, id = domain, remedy = "stop whatever uses it, and try again" }) =>
+      id === undefined
         ? remedy
-        : `choose another file; or, if ${domain} is not needed any more, ${toType`sojourn destroy ${domain} --purge`} releases this one`,
+        : `choose another file; or, if ${domain} is not needed any more, ${toType`sojourn destroy ${id} --purge`} removes it from this host. That deletes this file too, if Sojourn made it`,
   ),
   REPLICA_MODIFIED: entry<{ domain: string; host: string; reason: string }>(
     1,

@@ -40,7 +40,7 @@ export const MIGRATION_ERRORS = {
     "The VM was handed over before its migration could be cancelled.",
     ({ domain, host }) => `too late to cancel: ${domain} runs on ${host}`,
     ({ domain, host }) =>
-      `${toType`sojourn migrate ${domain}`} on ${host} brings it back, and sends only the blocks that changed`,
+      `${toType`sojourn migrate ${domain} HOST`} on ${host} brings it back, and sends only the blocks that changed`,
   ),
   MIGRATION_FAILED: entry<{
     domain: string;

@@ -145,8 +145,13 @@ test("a disk file belongs to one domain only, even if it is named by another pat
     const vbds = [{ name: "disk", path }];
     return alpha.call("create", { name, hypervisor: "wasm", memoryBytes: 2 ** 23, vbds, config });
   };
-  const isTaken = { code: "VBD_BUSY", message: expect.stringContaining("VM one") };
   await create("one", first);
+  const { id } = await alpha.call("show", { domain: "one" });
+  const isTaken = {
+    code: "VBD_BUSY",
+    message: expect.stringContaining("VM one"),
+    remedy: expect.stringMatching(`destroy ${id} --purge.*deletes this file too`),
+  };
   await expect(create("two", alias)).rejects.toMatchObject(isTaken);
   await alpha.call("destroy", { domain: "one" });
   // The domain `one` is stopped, but may be started at any time. So its file must not be given to another domain.

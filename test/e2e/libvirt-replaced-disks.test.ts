@@ -143,6 +143,8 @@ describe.skipIf(LACK !== undefined)(
         );
       const { remedy = "", isUrgent } = (await problem())!;
       expect(isUrgent).toBe(true);
+      // libvirt may have another name for the VM.
+      expect(remedy).not.toContain(`virsh suspend ${domain}`);
       for (const [, command = ""] of remedy.split("; ")[0]!.matchAll(/`(.*?)`/g))
         await (command.startsWith("sojourn") ? sojourn(...command.split(" ").slice(1)) : sh(command));
     }

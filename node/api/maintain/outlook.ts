@@ -107,7 +107,7 @@ export async function readersOf(
   other: string,
 ): Promise<Objection[]> {
   const work = await inUse.endedByMove(vm, other);
-  const remedy = `let it finish, or end it: ${toType`sojourn end test-boots ${vm.name}`} ends a test boot`;
+  const remedy = "let it finish, or end its command with Ctrl-C; a scheduled test boot ends by itself";
   return work === undefined ? [] : [{ verdict: "wait", says: `${work} is not over`, remedy }];
 }
 

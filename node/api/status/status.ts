@@ -276,7 +276,7 @@ const RULES: readonly ((facts: StatusFacts) => Want[])[] = [
         isUrgent: false,
         host: hostName,
         says: `${percent} % of the disk of ${hostName} is free; when it is full, guests' writes wait`,
-        remedy: "`sojourn replicas` lists old replicas; `sojourn destroy NAME --purge` removes one",
+        remedy: `\`sojourn purge\` on ${hostName} lists unused files. If \`sojourn replicas\` shows a replica there that you do not need, end its replication on the VM's host; then \`sojourn destroy NAME --purge\` on ${hostName} deletes it, with its recovery points`,
       },
     ];
   },

@@ -51,7 +51,7 @@ export async function obstacleOf(
 ): Promise<string | undefined> {
   const { fencing } = traitsOf(hypervisor);
   if (fencing === "process" && isTheirs)
-    return `another program starts the QEMU of ${name}, and would start it without a lease; after ${toType`sojourn migrate ${name}`} Sojourn starts it`;
+    return `another program starts the QEMU of ${name}, and would start it without a lease; after ${toType`sojourn migrate ${name} HOST`} Sojourn starts it`;
   if (fencing === "libvirt" && !hookOfLibvirt().includes(guardedLines(paths.dataDir)))
     return `libvirt would start ${name} without a lease, because its hook is missing or old; \`sojourn setup --libvirt\` writes it`;
   const watchdog = watchdogOf(config.restart);

@@ -153,7 +153,7 @@ export class Rearrangement {
     } catch (error) {
       if (!(error instanceof NodeError) || error.code !== "POINTS_KEPT") throw error;
       const why = (error.detail as { reason: string }).reason;
-      const remedy = `free some space there, or delete the older points with ${toType`sojourn protect ${name} --on ${host} --keep 1`}`;
+      const remedy = `free some space there, or delete the older points with ${toType`sojourn protect ${name} --on ${host} --keep 1`}, with the schedule's other options`;
       const reason = `the VM has other disks now, and its older points cannot be set aside: ${why}; ${remedy}`;
       throw new NodeError("PEER_REFUSED", { host, reason });
     }

@@ -8,6 +8,7 @@ import type { Metadata } from "../../../storage/metadata/metadata.ts";
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
 import { isReplaced } from "../../../storage/metadata/replaced-vbd.ts";
 import { untilAborted } from "../../../storage/turns.ts";
+import { REPEAT_SCHEDULE } from "../../errors/replication-errors.ts";
 import type { HeldPoints } from "../../ipc/held-points.ts";
 import type { Clock } from "../../system/clock.ts";
 import type { WithGate } from "../domains/disks/gate/gate.ts";
@@ -62,7 +63,7 @@ export async function replacedProblem(
       (await domains.vbds.gate.examine(vbd)).foreign !== undefined;
     if (!isOther) continue;
     const again = toType`sojourn protect ${name} --on ${await nameOf(host)}`;
-    return `another program wrote the disk ${vbd.name}, so the replica may be newer; ${again} or a start of the VM overwrites the replica`;
+    return `another program wrote the disk ${vbd.name}, so the replica may be newer; a start of the VM overwrites the replica, and so does ${again} (${REPEAT_SCHEDULE})`;
   }
   return undefined;
 }

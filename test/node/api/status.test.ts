@@ -2,6 +2,7 @@ import { describe, expect, test } from "vitest";
 import type { ApiDeps } from "../../../node/api/deps.ts";
 import { lostDomains } from "../../../node/api/failover/lost-hosts.ts";
 import { MigrationBook } from "../../../node/api/migrations/migration-book.ts";
+import { foreignPaths } from "../../../node/api/status/foreign-paths.ts";
 import { type StatusFacts, statusOf } from "../../../node/api/status/status.ts";
 import { triedHere } from "../../../node/api/trials/tried-copies.ts";
 import type { DomainRow, HostRow, MemberRow, Migration, WantCode } from "../../../node/contract/api.ts";
@@ -478,4 +479,11 @@ describe("in the daemon's list of migrations", () => {
     book.note("web", progress);
     expect(book.newest("web")).toMatchObject({ state: "completed", domainIs: "at-destination" });
   });
+});
+
+test("the advice for a path with other data deletes no replica", () => {
+  const paths = [{ disk: "root", path: "/dev/sdb", reason: "it has another WWID", isForgotten: false }];
+  const [want] = foreignPaths({ domains: [{ name: "web", foreignPaths: paths }], hostName: "beta" });
+  expect(want?.remedy).toContain("copies the disk to a new file");
+  expect(want?.remedy).not.toContain("--purge");
 });

@@ -111,7 +111,11 @@ describe("with `sojourn create`", () => {
     test("a new disk gets a test guest, which says so where real machines can run", async () => {
       const args = ["create", "srv", "--memory", "1GiB", "--vbd", "root=1GiB"];
       for (const [hypervisors, more, note] of [
-        [["qemu", "wasm"], [], "`sojourn destroy srv`, then create it with --hypervisor qemu\n"],
+        [
+          ["qemu", "wasm"],
+          [],
+          "`sojourn destroy srv --purge --only-copy`, then create it with --hypervisor qemu\n",
+        ],
         [["qemu", "wasm"], ["--hypervisor", "wasm"], ""],
         [["wasm"], [], ""],
       ] as const) {

@@ -39,7 +39,7 @@ export async function releaseDomain(deps: ReleaseDeps, record: DomainRecord): Pr
   if (hypervisor.manager !== undefined) return releaseTheirs(deps, record);
   if (hypervisor.release === undefined) {
     const reason = "it is a test guest, which no other program runs";
-    const remedy = `${toType`sojourn destroy ${name} --purge`} removes it`;
+    const remedy = `once it is off, ${toType`sojourn destroy ${name} --purge --only-copy`} deletes it, with its disks`;
     throw new NodeError("RELEASE_REFUSED", { domain: name, reason, remedy });
   }
   const { state } = await hypervisor.status(id);

@@ -19,7 +19,7 @@ import { isAlive, type ProcessFile } from "../../../hypervisors/domain-folder.ts
 import { type Hypervisor, hasEnded } from "../../../hypervisors/hypervisor.ts";
 import type { GuestBond } from "../../attachment/attachment.ts";
 
-type Domain = { record: { name: string }; hypervisor: Pick<Hypervisor, "manager"> };
+type Domain = { record: { name: string; config: string }; hypervisor: Pick<Hypervisor, "manager"> };
 
 export type FilesOfDomain = {
   record: Pick<DomainRecord, "id" | "name" | "config">;
@@ -215,7 +215,7 @@ function displacedError(domain: Domain, path: string, link?: string): NodeError 
 
 /** Returns what the guest uses, and how to keep that. */
 function fateOf(
-  { record: { name }, hypervisor }: Domain,
+  { record: { name, config }, hypervisor }: Domain,
   path: string,
   link: string | undefined,
 ): { uses: string; keep: string } {
@@ -232,7 +232,7 @@ function fateOf(
   const keep =
     hypervisor.manager === undefined
       ? `${toType`sojourn migrate ${name} HOST`} or ${toType`sojourn backup ${name} --to FOLDER`} saves the guest's disk`
-      : `to keep the guest's disk, ${toType`virsh suspend ${name}`}, ${copy}, ${restartOf(name)}`;
+      : `to keep the guest's disk, ${toType`virsh suspend ${hypervisor.manager.uuidOf(config)}`}, ${copy}, ${restartOf(name)}`;
   return { uses: "a deleted file, which is lost when the guest ends", keep };
 }
 

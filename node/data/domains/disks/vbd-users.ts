@@ -43,6 +43,7 @@ export async function refuseOtherDomains(
       vbd: `${vbd.name} (${vbd.path})`,
       holder: `VM ${other.name}`,
       domain: other.name,
+      id,
     });
   }
 }

@@ -43,7 +43,11 @@ async function refuseRecorded(
     const other = await metadata.domains.get(domain);
     if (domain === copy.domain && !other?.vbds.some((vbd) => vbd.name === name)) continue;
     const holder = `VM ${other?.name ?? domain}`;
-    throw new NodeError("VBD_BUSY", { vbd: title, holder, ...(other && { domain: other.name }) });
+    throw new NodeError("VBD_BUSY", {
+      vbd: title,
+      holder,
+      ...(other && { domain: other.name, id: other.id }),
+    });
   }
 }
 

@@ -160,6 +160,9 @@ test("a released QEMU domain keeps its own arguments, and its console stays the 
 });
 
 test("a test guest cannot be released, because no other program can run it", async () => {
-  await expect(release(await recordOf("wasm"))).rejects.toMatchObject({ code: "RELEASE_REFUSED" });
+  await expect(release(await recordOf("wasm"))).rejects.toMatchObject({
+    code: "RELEASE_REFUSED",
+    remedy: expect.stringContaining("--purge --only-copy"),
+  });
   expect(existsSync(ours)).toBe(true);
 });
