@@ -3,7 +3,6 @@
 import { existsSync, readdirSync, readFileSync } from "node:fs";
 import { join } from "node:path";
 import { quietly } from "../../../protocol/errors.ts";
-import { dataMountOf } from "../../hypervisors/libvirt/data-mount.ts";
 import {
   elsewhereFolder,
   folderLine,
@@ -16,6 +15,7 @@ import { HOOK_TYPE, lacksPolicy, POLICY_PATH, policyText } from "../../hyperviso
 import { marksFolder } from "../../hypervisors/marks.ts";
 import { MARK } from "../../system/marked-file.ts";
 import { fileLabel } from "../../system/selinux.ts";
+import { dataMountOf } from "./data-mount.ts";
 import type { HostEntry } from "./host-entries.ts";
 
 const SERVICES = ["libvirtd", "virtqemud"];

@@ -165,7 +165,13 @@ function mountLines(mount: string): string {
   return `
 mount=${shellQuoted(mount)}
 [ -e "$folder" ] || mountpoint -q "$mount" ||
-  cannot_tell "$1" "$mount is not mounted (if Sojourn's data folder no longer needs that, type \\\`sojourn setup --libvirt\\\`)"`;
+  cannot_tell "$1" "$mount is not mounted (if Sojourn's data folder is on another file system now, type \\\`sojourn setup --libvirt\\\`)"`;
+}
+
+/** Returns the mount point that the text of a hook names, if that hook is for this data folder. */
+export function mountInHook(text: string, dataDir: string): string | undefined {
+  if (!text.includes(`\n${folderLine(dataDir)}\n`)) return undefined;
+  return /^mount='(.*)'$/m.exec(text)?.[1]?.replaceAll("'\\''", "'");
 }
 
 /**
@@ -214,7 +220,7 @@ for file in "$folder"/*-*; do
       set -- "$1" \${stat##*) }
       [ "\${21}" = "$start" ] && arrives=yes && continue
     fi
-    echo "$1 is on another host now, and would run twice: \\\`sojourn show $1\\\` says where, \\\`sojourn migrate $1\\\` there brings it back" >&2
+    echo "$1 is on another host now, and would run twice: \\\`sojourn show $1\\\` says where, \\\`sojourn migrate $1 HOST\\\` there brings it back" >&2
     exit 1 ;;
   esac
   sed 1d "$file" | while read -r disk; do

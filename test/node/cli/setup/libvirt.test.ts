@@ -5,7 +5,8 @@ import { existsSync, mkdirSync, mkdtempSync, readFileSync, rmSync, statSync, wri
 import { tmpdir } from "node:os";
 import { dirname, join } from "node:path";
 import { afterEach, beforeEach, expect, test } from "vitest";
-import { dataMountOf } from "../../../../node/hypervisors/libvirt/data-mount.ts";
+import { dataMountOf } from "../../../../node/cli/setup/data-mount.ts";
+import { keyFile } from "../../../../node/config/data-folder.ts";
 import { HOOK_PATH, hookText } from "../../../../node/hypervisors/libvirt/elsewhere.ts";
 import { MARK } from "../../../../node/system/marked-file.ts";
 import { mayMount } from "../../../privileges.ts";
@@ -76,6 +77,26 @@ test.skipIf(!mayMount())(
     expect(start(hookText(dataDir, MARK, dataMountOf(dataDir, "/"))).status).toBe(0);
   },
 );
+
+test.each(["--libvirt", "--service"])(
+  "`setup %s` keeps the hook's mount until the data folder is there without it",
+  async (option) => {
+    const dataDir = "/o'tank/sojourn";
+    const guarded = hookText(dataDir, MARK, "/o'tank");
+    put(HOOK_PATH, `${guarded}# of an earlier version\n`);
+    expect((await setUp(option, "--data-dir", dataDir)).code).toBe(0);
+    expect(hook()).toBe(guarded);
+    put(keyFile(dataDir), "a key");
+    await setUp(option, "--data-dir", dataDir);
+    expect(hook()).toBe(hookText(dataDir, MARK));
+  },
+);
+
+test("the mount of another data folder does not pass into the hook", async () => {
+  put(HOOK_PATH, hookText("/tank/sojourn", MARK, "/tank"));
+  await setUp("--libvirt");
+  expect(hook()).toBe(hookText(DATA, MARK));
+});
 
 test.skipIf(!mayMount())("the hook asks for no mount that only `setup`'s sandbox has", () => {
   mkdirSync(join(root, DATA), { recursive: true });

@@ -105,7 +105,7 @@ describe("libvirt's hook", () => {
   it("refuses a domain that has left, and says how it comes back", async () => {
     await elsewhere.leaves(UUID, [DISK]);
     expect(await elsewhere.hasLeft(UUID)).toBe(true);
-    expect(start(UUID, "/another.img")).toContain("`sojourn migrate vm` there brings it back");
+    expect(start(UUID, "/another.img")).toContain("`sojourn migrate vm HOST` there brings it back");
     expect(start(UUID, DISK, "migrate")).toContain("on another host now");
   });
 
