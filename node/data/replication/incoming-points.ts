@@ -65,7 +65,7 @@ export class IncomingPoints {
     this.#deps = { ...deps, kept: new KeptPoints(deps) };
     this.#aside = new SetAsidePoints(this.#deps);
     this.#jobs = deps.domains.jobs;
-    this.#jobs.pinned = () => this.#deps.kept.pinned();
+    this.#jobs.pinned = () => [...this.#deps.kept.pinned(), ...this.#aside.pinned()];
     this.#jobs.endPins = (domain, reason) => this.#deps.kept.endPins(domain, reason);
   }
 

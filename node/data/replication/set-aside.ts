@@ -96,8 +96,8 @@ type Plan = {
 export class SetAsidePoints {
   readonly #deps: SetAsideDeps;
   readonly #lock = new KeyedLock();
-  /** The readers, with the folder that each one reads. */
-  readonly #pins = new Map<Pin, string>();
+  /** The readers, with the VM and the folder that each one reads. */
+  readonly #pins = new Map<Pin, { domain: string; folder: string }>();
 
   constructor(deps: SetAsideDeps) {
     this.#deps = deps;
@@ -222,9 +222,14 @@ export class SetAsidePoints {
       }));
       const pin = new Pin({ paths, logs: kept.logs, host, onEnd }, { state, domain: record, vbds, warning });
       await pin.follow(held, undefined);
-      this.#pins.set(pin, folder);
+      this.#pins.set(pin, { domain, folder });
       return pin;
     });
+  }
+
+  /** Returns the VMs with a pin. */
+  pinned(): string[] {
+    return [...this.#pins].flatMap(([pin, { domain }]) => (pin.isReleased ? [] : [domain]));
   }
 
   /** Stores the new seal of a disk in the folder, unless that was deleted meanwhile. */
@@ -401,7 +406,7 @@ export class SetAsidePoints {
 
   #pinsOf(folder: string): Pin[] {
     for (const pin of this.#pins.keys()) if (pin.isReleased) this.#pins.delete(pin);
-    return [...this.#pins].flatMap(([pin, read]) => (read === folder ? [pin] : []));
+    return [...this.#pins].flatMap(([pin, read]) => (read.folder === folder ? [pin] : []));
   }
 }
 

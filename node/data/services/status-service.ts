@@ -148,7 +148,7 @@ export class StatusService implements StatusSide {
     const { jobs } = this.#deps.domains;
     const restored = jobs.list(["restore", "import"]).map(({ id }) => id);
     const exported = jobs.list(["backup", "export"]).map(({ id }) => id);
-    // The backup of a VM that is off, and a reader of a set-aside point, have neither a job nor such a pin.
+    // The backup of a VM that is off has neither a job nor a pin.
     return { restored, read: [...new Set([...exported, ...jobs.pinned(), ...this.#deps.readers.domains()])] };
   }
 

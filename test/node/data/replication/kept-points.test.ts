@@ -514,7 +514,10 @@ async function expectSetAside(points: readonly string[]): Promise<void> {
   for (const point of points) {
     const pin = (await hosts.points.pinSetAside(ID, { point, onEnd }))!;
     expect(contentsOf(pin), point).toEqual(wholes.get(point));
+    // A maintenance waits for these VMs.
+    expect(hosts.beta.domains.jobs.pinned()).toEqual([ID]);
     await pin.release();
+    expect(hosts.beta.domains.jobs.pinned()).toEqual([]);
   }
 }
 
