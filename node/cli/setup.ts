@@ -51,7 +51,11 @@ export function addSetup(program: Command): void {
     .option("--libvirt", "install libvirt's hook, which lets no VM start here while it is on another host")
     .option("--undo", "remove the files that `setup` wrote, and nothing else")
     .option("--yes", "do it without asking; otherwise it shows the steps, and asks on a terminal")
-    .option("--data-dir <folder>", "the host's data folder", defaultDataDir())
+    .option(
+      "--data-dir <folder>",
+      "the host's data folder; without this, a service keeps its own",
+      defaultDataDir(),
+    )
     .option("--root <folder>", "the folder that has the host's files, such as a mounted image", THIS_HOST)
     .option("--program <path>", "what the service runs (default: this program, where it is now)")
     .option("--json", "print JSON; asks nothing")
@@ -100,7 +104,8 @@ async function planOf(
 ): Promise<Plan> {
   const { stepsToSetUp, stepsToUndo } = await import("./setup/host-entries.ts");
   const { hookEntry, installedHook, libvirtEntries, reloadLibvirt } = await import("./setup/libvirt.ts");
-  const { hasXen, packagedDataFolder, planRemoval, planSetup } = await import("./setup/plan.ts");
+  const { hasXen, planRemoval, planSetup } = await import("./setup/plan.ts");
+  const { serviceDataFolder } = await import("./setup/service-folder.ts");
   const { needsTest, refuseHomeProgram, unloadCommands } = await import("./setup/selinux.ts");
   const hasPackage = isPackaged(root);
   const isHost = options.xen === true || options.service === true;
@@ -112,7 +117,9 @@ async function planOf(
         : "the Debian package has set up this host; `apt remove sojourn` removes that",
     );
   const forXen = options.xen === true || hasXen(root);
-  const dataDir = hasPackage && !isNamed ? packagedDataFolder(root) : dataFolder(options.dataDir);
+  // A package update must not depend on the environment of the shell that starts it.
+  const isChosen = isNamed || (!hasPackage && Boolean(process.env.SOJOURN_DATA));
+  const dataDir = (isChosen ? undefined : serviceDataFolder(root)) ?? dataFolder(options.dataDir);
   const unit = { program: hasPackage ? [PACKAGED_PROGRAM] : programOf(options), dataDir };
   if (isHost && !options.undo) refuseHomeProgram(unit.program, root);
   const tested = needsTest(options, root) ? stepsToSetUp(libvirtEntries(dataDir, root), root) : undefined;
@@ -147,11 +154,12 @@ async function carryOut({ dataDir, steps, before, after, tested }: Plan, root: s
 
 /** Throws SETUP_IN_USE if a VM runs on this host, or if libvirt's hook keeps one from starting here. */
 async function refuseInUse(dataDir: string, root: string): Promise<void> {
-  const { awayDomains } = await import("./setup/libvirt.ts");
+  const { refuseNeededHook } = await import("./setup/libvirt.ts");
   const { attachedDomains } = await import("./setup/xen.ts");
   const running = await runningDomains(join(root, dataDir));
-  const domains = [...(running.length > 0 ? running : attachedDomains(root)), ...awayDomains(dataDir, root)];
+  const domains = running.length > 0 ? running : attachedDomains(root);
   if (domains.length > 0) throw new NodeError("SETUP_IN_USE", { domains });
+  refuseNeededHook(dataDir, root);
 }
 
 /**

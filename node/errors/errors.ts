@@ -64,11 +64,13 @@ const WORDS = {
     ({ name }) =>
       `${toType`xl shutdown -w ${name}`} (with -F if the guest has no PV drivers), and run this again: Sojourn then boots ${name}`,
   ),
-  SETUP_IN_USE: entry<{ domains: readonly string[] }>(
+  SETUP_IN_USE: entry<{ domains: readonly string[]; reason?: string; remedy?: string }>(
     1,
     "This host has VMs that need what `setup --undo` would remove.",
-    ({ domains }) => `this host still has VMs: ${domains.join(", ")}; nothing was changed`,
-    () => "`sojourn drain --to HOST` moves them to another host; `sojourn drain` shuts them down",
+    ({ domains, reason = "this host still has VMs" }) =>
+      `${reason}${domains.length > 0 ? `: ${domains.join(", ")}` : ""}; nothing was changed`,
+    ({ remedy }) =>
+      remedy ?? "`sojourn drain --to HOST` moves them to another host; `sojourn drain` shuts them down",
   ),
   SETUP_SELINUX: entry<{ reason: string; remedy: string }>(
     1,

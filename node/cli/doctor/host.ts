@@ -29,7 +29,7 @@ import { examineLibvirt } from "./libvirt.ts";
 import { examineNetworks, networksAt } from "./networks.ts";
 import { examineSelinux } from "./selinux.ts";
 import { examineService, examineSettings } from "./service.ts";
-import { examineStorage } from "./storage.ts";
+import { examineMount, examineStorage } from "./storage.ts";
 import { examineVolumes } from "./volumes.ts";
 
 /** Paths of the completion script: the one that `sojourn completion --help` suggests, and the package's. */
@@ -55,6 +55,9 @@ export async function examineHost(
   dataDir: string,
   { socketPath: named }: { socketPath?: string } = {},
 ): Promise<Finding[]> {
+  // All other findings would be those of a new host with the default settings.
+  const unmounted = examineMount(dataDir, "/");
+  if (unmounted !== undefined) return [examineNode(process.versions.node), unmounted];
   const { config, findings } = await readConfig(dataDir);
   const paths = hostPaths(dataDir);
   const socketPath = named ?? config.api.socketPath;

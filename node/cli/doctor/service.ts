@@ -4,7 +4,8 @@
  */
 
 import { existsSync } from "node:fs";
-import { join } from "node:path";
+import { basename, join } from "node:path";
+import { toType } from "../../../protocol/command-text.ts";
 import { isPackaged } from "../../config/package-places.ts";
 import type { UnitOptions } from "../setup/systemd.ts";
 import type { Finding } from "./finding.ts";
@@ -45,20 +46,21 @@ export async function examineSetup(
 
 /** Checks whether files in /etc take the place of the package's units. */
 async function examinePackaged(unit: UnitOptions, root: string): Promise<Finding> {
-  const { isChangedUnit, packagedDataFolder } = await import("../setup/plan.ts");
+  const { isChangedUnit } = await import("../setup/plan.ts");
+  const { serviceDataFolder } = await import("../setup/service-folder.ts");
   const { unitEntries } = await import("../setup/systemd.ts");
   const what = "setup";
-  const own = unitEntries({ ...unit, dataDir: packagedDataFolder(root) }).filter((entry) =>
-    isChangedUnit(entry, root),
-  );
+  const dataDir = serviceDataFolder(root) ?? unit.dataDir;
+  const own = unitEntries({ ...unit, dataDir }).filter((entry) => isChangedUnit(entry, root));
   if (own.length === 0) return { what, state: "ok", found: "done by the Debian package" };
   const paths = own.map(({ path }) => path).join(", ");
+  const edits = own.map(({ path }) => toType`systemctl edit ${basename(path)}`).join(" and ");
   return {
     what,
     state: "limited",
     found: `${paths}: changed here, and used instead of the Debian package's`,
     costs: "package updates do not change these files",
-    remedy: "put your changes into `systemctl edit sojourn.service`, and then delete the file in /etc",
+    remedy: `put your changes into ${edits}, delete the changed file, and type ${toType`sojourn setup --service --yes --data-dir ${dataDir}`}`,
   };
 }
 

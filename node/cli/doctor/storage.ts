@@ -10,8 +10,10 @@ import { shortagesOf } from "../../../storage/files/space-left.ts";
 import { LevelStore } from "../../../storage/metadata/level-store.ts";
 import { MetadataError } from "../../../storage/metadata/metadata-errors.ts";
 import { tooLongForDomains } from "../../config/socket-path.ts";
+import { nodeErrorOf } from "../../errors/told-errors.ts";
 import { formatSize } from "../../system/sizes.ts";
 import { describeShortage } from "../../system/space-words.ts";
+import { missingMountOf } from "../setup/data-mount.ts";
 import type { Finding } from "./finding.ts";
 
 const FREE_BYTES_MIN = 1 << 30;
@@ -23,6 +25,23 @@ const FLUSHES = 20;
  * few flushes.
  */
 const FLUSH_MS_MAX = 5;
+
+/** What to do if the metadata does not open, by the code of the error. */
+const REMEDIES: Readonly<Record<string, string>> = {
+  DATA_FOLDER_CORRUPT:
+    "`sojourn repair`, after which this host owns no VM until you adopt it; if you go back to a snapshot, repair that too, or a VM can run twice",
+  DATA_FOLDER_VERSION: "install the version of Sojourn that wrote the folder",
+};
+const ACCESS_REMEDY = "run this as the folder's owner, and check that its file system is mounted for writing";
+
+/** Reports a data folder that is not mounted. It looks like that of a new host, and `init` would make it one. */
+export function examineMount(dataDir: string, root: string): Finding | undefined {
+  const mount = missingMountOf(dataDir, root);
+  if (mount === undefined) return undefined;
+  const found = `${mount}, which holds ${dataDir}, is not mounted`;
+  const costs = "the daemon cannot start on this host";
+  return { what: "data folder", state: "missing", found, costs, remedy: "mount it", isNeeded: true };
+}
 
 export async function examineStorage({
   dataDir,
@@ -187,7 +206,7 @@ async function examineMetadata(metadataFolder: string, folder: string): Promise<
         costs: "the daemon can start only by using its reserved space, if it has any",
       };
     }
-    const remedy = "restore the folder, or `sojourn repair`";
+    const remedy = REMEDIES[nodeErrorOf(error).code] ?? ACCESS_REMEDY;
     return {
       what,
       state: "missing",

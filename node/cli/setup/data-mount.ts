@@ -1,25 +1,31 @@
 /**
- * Finds the mount point that libvirt's hook must find mounted. ZFS and systemd's mount units need no line in fstab, and
- * leave an empty folder while they are not mounted. The hook would take that for a host that no VM has left.
+ * Finds the mount point that the data folder needs. ZFS and systemd's mount units need no line in fstab, and leave an
+ * empty folder while they are not mounted. libvirt's hook would take that for a host that no VM has left.
  */
 
-import { existsSync, readFileSync } from "node:fs";
+import { existsSync } from "node:fs";
 import { join, relative } from "node:path";
 import { keyFile } from "../../config/data-folder.ts";
-import { HOOK_PATH, hasHook, mountInHook } from "../../hypervisors/libvirt/elsewhere.ts";
+import { hookPlaces } from "../../hypervisors/libvirt/elsewhere.ts";
 import { withoutLinks } from "../../hypervisors/libvirt/selinux-policy.ts";
-import { mountOf, mountsOf } from "../../system/mounts.ts";
+import { fstabFolders, mountOf, mountsOf } from "../../system/mounts.ts";
+
+/** Returns the mount point of the data folder's file system; undefined if that is the host's `root`. */
+export function dataMountOf(dataDir: string, root: string): string | undefined {
+  return missingMountOf(dataDir, root) ?? presentMountOf(dataDir, root);
+}
 
 /**
- * Returns the mount point of the data folder's file system; undefined if that is the host's `root`. A folder without
- * the host's key may only be unmounted, so the mount that the installed hook names still counts.
+ * Returns the mount point that the hook or fstab names for the data folder, if it is not mounted. A folder with the
+ * host's key lacks no mount: it has been moved.
  */
-export function dataMountOf(dataDir: string, root: string): string | undefined {
-  const mayBeUnmounted = hasHook(root) && !existsSync(keyFile(join(root, dataDir)));
-  const known = mayBeUnmounted
-    ? mountInHook(readFileSync(join(root, HOOK_PATH), "utf8"), dataDir)
-    : undefined;
-  return known ?? presentMountOf(dataDir, root);
+export function missingMountOf(dataDir: string, root: string): string | undefined {
+  if (existsSync(keyFile(join(root, dataDir)))) return undefined;
+  const hook = hookPlaces(root);
+  const ofHook = hook?.dataDir === dataDir && hook.mount !== undefined ? [hook.mount] : [];
+  const ofFstab = fstabFolders(root).filter((folder) => `${dataDir}/`.startsWith(`${folder}/`));
+  const mounted = new Set(mountsOf("self").map(({ folder }) => folder));
+  return [...ofHook, ...ofFstab].find((folder) => !mounted.has(withoutLinks(join(root, folder))));
 }
 
 function presentMountOf(dataDir: string, root: string): string | undefined {

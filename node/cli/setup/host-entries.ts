@@ -4,7 +4,16 @@
  * nothing is changed.
  */
 
-import { lstatSync, readdirSync, readFileSync, readlinkSync, rmdirSync, rmSync, symlinkSync } from "node:fs";
+import {
+  lstatSync,
+  readdirSync,
+  readFileSync,
+  readlinkSync,
+  rmdirSync,
+  rmSync,
+  statSync,
+  symlinkSync,
+} from "node:fs";
 import { dirname, join } from "node:path";
 import { NodeError } from "../../errors/errors.ts";
 import { makeFolder } from "../../system/make-folder.ts";
@@ -89,7 +98,9 @@ function actionFor(entry: HostEntry, path: string): Step["action"] | "foreign" |
   }
   const found = lstatSync(path, { throwIfNoEntry: false });
   if (found === undefined) return entry.kind === "link" ? "link" : "make";
-  if (entry.kind === "folder") return found.isDirectory() ? undefined : "foreign";
+  // A folder that was moved may have left a link in its place.
+  if (entry.kind === "folder")
+    return statSync(path, { throwIfNoEntry: false })?.isDirectory() ? undefined : "foreign";
   return found.isSymbolicLink() && readlinkSync(path) === entry.target ? undefined : "foreign";
 }
 

@@ -3,20 +3,23 @@
 import { existsSync, readdirSync, readFileSync } from "node:fs";
 import { join } from "node:path";
 import { quietly } from "../../../protocol/errors.ts";
+import { keyFile } from "../../config/data-folder.ts";
+import { NodeError } from "../../errors/errors.ts";
 import {
   elsewhereFolder,
-  folderLine,
   HOOK_PATH,
   hasHook,
+  hookPlaces,
   hookText,
 } from "../../hypervisors/libvirt/elsewhere.ts";
 import { SELF_TEST_UUID } from "../../hypervisors/libvirt/self-test.ts";
 import { HOOK_TYPE, lacksPolicy, POLICY_PATH, policyText } from "../../hypervisors/libvirt/selinux-policy.ts";
-import { marksFolder } from "../../hypervisors/marks.ts";
+import { marksFolder, readMarks } from "../../hypervisors/marks.ts";
 import { MARK } from "../../system/marked-file.ts";
 import { fileLabel } from "../../system/selinux.ts";
-import { dataMountOf } from "./data-mount.ts";
+import { dataMountOf, missingMountOf } from "./data-mount.ts";
 import type { HostEntry } from "./host-entries.ts";
+import { serviceDataFolder } from "./service-folder.ts";
 
 const SERVICES = ["libvirtd", "virtqemud"];
 
@@ -42,13 +45,17 @@ export function libvirtEntries(dataDir: string, root: string): HostEntry[] {
 }
 
 /**
- * Returns the hook's entry if the hook is already installed for this data folder. `setup --service` then updates the
- * hook, as does every package upgrade.
+ * Returns the hook's entry if the hook is already installed for this data folder, or if the service and its data move
+ * here from the hook's folder. `setup --service` then updates the hook, as does every package upgrade.
  */
 export function installedHook(dataDir: string, root: string): HostEntry[] {
-  if (!hasHook(root) || wouldOnlyHarm(dataDir, root)) return [];
-  const text = readFileSync(join(root, HOOK_PATH), "utf8");
-  return text.includes(MARK) && text.includes(`\n${folderLine(dataDir)}\n`) ? [hookEntry(dataDir, root)] : [];
+  const read = hookPlaces(root)?.dataDir;
+  if (read === undefined || wouldOnlyHarm(dataDir, root)) return [];
+  const keyIn = (folder: string) => quietly(() => readFileSync(keyFile(join(root, folder)), "hex"));
+  const key = keyIn(dataDir);
+  const hasMoved = read === serviceDataFolder(root) && key !== undefined && (keyIn(read) ?? key) === key;
+  const isOurs = readFileSync(join(root, HOOK_PATH), "utf8").includes(MARK);
+  return isOurs && (read === dataDir || hasMoved) ? [hookEntry(dataDir, root)] : [];
 }
 
 /**
@@ -60,10 +67,32 @@ function wouldOnlyHarm(dataDir: string, root: string): boolean {
   return lacksPolicy(root) && !lists.some((folder) => existsSync(join(root, folder)));
 }
 
-/** Returns the UUIDs of the libvirt VMs that have left this host. The hook refuses to start them here. */
-export function awayDomains(dataDir: string, root: string): string[] {
-  const uuids = quietly(() => readdirSync(join(root, elsewhereFolder(dataDir)))) ?? [];
-  return uuids.filter((uuid) => uuid !== SELF_TEST_UUID);
+/** Throws SETUP_IN_USE if the hook keeps a VM from running twice, or if it may do so and its files are out of reach. */
+export function refuseNeededHook(named: string, root: string): void {
+  const dataDir = hookPlaces(root)?.dataDir ?? named;
+  const refusal = (domains: string[], reason: string, remedy: string): NodeError =>
+    new NodeError("SETUP_IN_USE", { domains, reason, remedy });
+  const mount = hasHook(root) ? missingMountOf(dataDir, root) : undefined;
+  if (mount !== undefined) {
+    const reason = `${mount} is not mounted, so it is unknown which VMs libvirt's hook keeps from running twice`;
+    throw refusal([], reason, `mount it; if it is gone for good, delete ${HOOK_PATH}`);
+  }
+  const lists = join(root, elsewhereFolder(dataDir));
+  const away = (existsSync(lists) ? readdirSync(lists) : []).filter((uuid) => uuid !== SELF_TEST_UUID);
+  if (away.length > 0)
+    throw refusal(
+      away,
+      "libvirt's hook keeps VMs from starting on their old disks here",
+      "`sojourn destroy VM --purge` on this host removes its copy of a VM that has left",
+    );
+  const marks = hasHook(root) ? [...readMarks(join(root, dataDir)).values()] : [];
+  const leased = marks.flatMap(({ uuid }) => uuid ?? []);
+  if (leased.length > 0)
+    throw refusal(
+      leased,
+      "libvirt's hook keeps VMs with failover from starting without their lease",
+      "`sojourn protect VM --no-failover` ends a VM's failover",
+    );
 }
 
 /** Returns the commands that make libvirt load a new hook. They do not disturb running VMs. */

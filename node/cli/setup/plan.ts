@@ -10,7 +10,7 @@ import { libvirtEntries } from "./libvirt.ts";
 import { isAsWritten } from "./released-files.ts";
 import { readServiceSettings } from "./service-settings.ts";
 import { limitEntries } from "./shutdown-limits.ts";
-import { DAEMON_UNIT, UNIT_FOLDER, type UnitOptions, unitEntries } from "./systemd.ts";
+import { UNIT_FOLDER, type UnitOptions, unitEntries } from "./systemd.ts";
 import { FORMER_ENTRY, xenEntries } from "./xen.ts";
 
 /** Whether the host has Xen's tools. */
@@ -78,16 +78,4 @@ export function planRemoval(unit: UnitOptions, root: string): PlannedStep[] {
 function hiding(unit: UnitOptions): HostEntry[] {
   const isHiding = ({ kind, path }: HostEntry): boolean => kind === "file" && /^\/etc\/(?!xen\/)/.test(path);
   return xenEntries(unit).filter(isHiding);
-}
-
-/** Returns the data folder of a host with the package: the one that a unit in /etc names, or else the package's. */
-export function packagedDataFolder(root: string): string {
-  try {
-    const text = readFileSync(join(root, UNIT_FOLDER, DAEMON_UNIT), "utf8");
-    const [, quoted, plain] = /^ExecStart=.* up --data-dir (?:"([^"]*)"|(\S+))/m.exec(text) ?? [];
-    const folder = quoted ?? plain ?? PACKAGED_DATA_FOLDER;
-    return folder.replace(/%%|\$\$/g, (pair) => pair[0]!);
-  } catch {
-    return PACKAGED_DATA_FOLDER;
-  }
 }

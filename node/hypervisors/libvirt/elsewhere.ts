@@ -10,7 +10,7 @@
 
 import { existsSync, readdirSync, readFileSync } from "node:fs";
 import { open, rename, rm } from "node:fs/promises";
-import { join } from "node:path";
+import { dirname, join } from "node:path";
 import { quietly } from "../../../protocol/errors.ts";
 import { startTimeOf } from "../../system/process-start.ts";
 import { makeHookFolder } from "../hook-folder.ts";
@@ -22,11 +22,13 @@ import { NOTING_LINES } from "./start-notes.ts";
 export const HOOK_PATH = "/etc/libvirt/hooks/qemu.d/sojourn";
 
 export class Elsewhere {
+  readonly dataDir: string;
   readonly #folder: string;
   /** The text that this process has last written and synced to each VM's file, by UUID. */
   readonly #durable = new Map<string, string>();
 
   constructor(dataDir: string) {
+    this.dataDir = dataDir;
     this.#folder = elsewhereFolder(dataDir);
   }
 
@@ -85,7 +87,7 @@ export class Elsewhere {
   }
 
   #textOf(uuid: string): string {
-    return quietly(() => readFileSync(join(this.#folder, uuid), "utf8")) ?? "";
+    return textOrNone(join(this.#folder, uuid));
   }
 
   async #write(uuid: string, lines: readonly string[]): Promise<void> {
@@ -135,8 +137,21 @@ export function hasHook(root = "/"): boolean {
   return existsSync(join(root, HOOK_PATH));
 }
 
+/** Returns the data folder and the mount that the installed hook names. Undefined if it names no folder. */
+export function hookPlaces(root = "/"): { dataDir: string; mount: string | undefined } | undefined {
+  const text = textOrNone(join(root, HOOK_PATH));
+  const variable = (name: string): string | undefined =>
+    new RegExp(`^${name}='(.*)'$`, "m").exec(text)?.[1]?.replaceAll("'\\''", "'");
+  const folder = variable("folder");
+  return folder === undefined ? undefined : { dataDir: dirname(dirname(folder)), mount: variable("mount") };
+}
+
+function textOrNone(path: string): string {
+  return quietly(() => readFileSync(path, "utf8")) ?? "";
+}
+
 /** Returns the line of the hook that names its data folder. It is the same in every version of the hook. */
-export function folderLine(dataDir: string): string {
+function folderLine(dataDir: string): string {
   return `folder=${shellQuoted(elsewhereFolder(dataDir))}`;
 }
 
@@ -166,12 +181,6 @@ function mountLines(mount: string): string {
 mount=${shellQuoted(mount)}
 [ -e "$folder" ] || mountpoint -q "$mount" ||
   cannot_tell "$1" "$mount is not mounted (if Sojourn's data folder is on another file system now, type \\\`sojourn setup --libvirt\\\`)"`;
-}
-
-/** Returns the mount point that the text of a hook names, if that hook is for this data folder. */
-export function mountInHook(text: string, dataDir: string): string | undefined {
-  if (!text.includes(`\n${folderLine(dataDir)}\n`)) return undefined;
-  return /^mount='(.*)'$/m.exec(text)?.[1]?.replaceAll("'\\''", "'");
 }
 
 /**

@@ -8,15 +8,22 @@ import { qcow2Of, refuseOtherFormats } from "./disks.ts";
 import { forgottenGuest } from "./domain-state.ts";
 import { readDomain } from "./domain-xml.ts";
 import type { EarlierStays } from "./earlier-stays.ts";
-import { hasHook } from "./elsewhere.ts";
+import { type Elsewhere, hasHook, hookPlaces } from "./elsewhere.ts";
 import type { FirmwareStates } from "./firmware-state.ts";
 import { forOtherHosts } from "./host-parts.ts";
 import type { Libvirt } from "./libvirt.ts";
 import { isNoDomain, LibvirtError } from "./libvirt-error.ts";
 import { examineDomain } from "./movable.ts";
+import { withoutLinks } from "./selinux-policy.ts";
 import { snapshotMachines } from "./snapshots.ts";
 
-type SurveyDeps = { libvirt: Libvirt; states: FirmwareStates; stays: EarlierStays; root?: string };
+type SurveyDeps = {
+  libvirt: Libvirt;
+  states: FirmwareStates;
+  stays: EarlierStays;
+  elsewhere: Elsewhere;
+  root?: string;
+};
 
 const SETUP = "`sojourn setup --libvirt` installs it";
 
@@ -42,6 +49,16 @@ export function checkHere(
     throw badSpec("config", `this host lacks libvirt's hook, without which a VM could run twice: ${SETUP}`);
 }
 
+/** Such a hook, as after a move of the data folder, would not learn that the VM has left. */
+function refuseHookOfOtherFolder({ elsewhere: { dataDir }, root }: SurveyDeps): void {
+  const other = hookPlaces(root)?.dataDir;
+  if (other === undefined || withoutLinks(other) === withoutLinks(dataDir)) return;
+  throw immovable(
+    `libvirt's hook reads another data folder, ${other}, so the VM could run twice`,
+    `${toType`sojourn setup --libvirt --data-dir ${dataDir}`} makes it read this one`,
+  );
+}
+
 /**
  * Returns the VM's settings, with its machine as libvirt describes it now. Throws HYPERVISOR_IMMOVABLE if the VM cannot
  * move.
@@ -50,6 +67,7 @@ export async function surveyed(deps: SurveyDeps, spec: DomainSpec, status: Domai
   const forgotten = forgottenGuest(status);
   if (forgotten !== undefined) throw immovable(...forgotten);
   if (status.isSilent) throw immovable("libvirt does not report whether the VM runs", "start libvirt");
+  refuseHookOfOtherFolder(deps);
   try {
     return JSON.stringify(await settingsOf(deps, spec, status));
   } catch (error) {

@@ -286,6 +286,17 @@ describe("when `doctor` checks the data folder", () => {
     await writeFile(join(metadataFolder, "CURRENT"), "MANIFEST-999999\n");
     const findings = await examineStorage({ dataDir: folder, metadataFolder });
     expect(named(findings, "LevelDB")).toMatchObject({ state: "missing", isNeeded: true });
+    expect(named(findings, "LevelDB").remedy).toMatch(/sojourn repair.*owns no VM/);
+  });
+
+  test("a database that is only out of reach is not to be repaired", async () => {
+    const metadataFolder = join(folder, "metadata");
+    await (await LevelStore.open(metadataFolder)).close();
+    // Root may open any file, but no folder as a file.
+    await rm(join(metadataFolder, "LOCK"));
+    await mkdir(join(metadataFolder, "LOCK"));
+    const findings = await examineStorage({ dataDir: folder, metadataFolder });
+    expect(named(findings, "LevelDB").remedy).toContain("the folder's owner");
   });
 });
 

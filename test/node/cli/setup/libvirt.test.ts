@@ -1,10 +1,20 @@
 /** Tests how `sojourn setup` installs and renews libvirt's hook, and what is refused where SELinux is enforced. */
 
 import { execFileSync, spawnSync } from "node:child_process";
-import { existsSync, mkdirSync, mkdtempSync, readFileSync, rmSync, statSync, writeFileSync } from "node:fs";
+import {
+  existsSync,
+  mkdirSync,
+  mkdtempSync,
+  readFileSync,
+  rmSync,
+  statSync,
+  symlinkSync,
+  writeFileSync,
+} from "node:fs";
 import { tmpdir } from "node:os";
 import { dirname, join } from "node:path";
 import { afterEach, beforeEach, expect, test } from "vitest";
+import { examineMount } from "../../../../node/cli/doctor/storage.ts";
 import { dataMountOf } from "../../../../node/cli/setup/data-mount.ts";
 import { keyFile } from "../../../../node/config/data-folder.ts";
 import { HOOK_PATH, hookText } from "../../../../node/hypervisors/libvirt/elsewhere.ts";
@@ -96,6 +106,75 @@ test("the mount of another data folder does not pass into the hook", async () =>
   put(HOOK_PATH, hookText("/tank/sojourn", MARK, "/tank"));
   await setUp("--libvirt");
   expect(hook()).toBe(hookText(DATA, MARK));
+});
+
+test.each([
+  ["moved", undefined, "/srv/new"],
+  ["copied", "a key", "/srv/new"],
+  ["that of another host", "another key", DATA],
+])(
+  "the service gets a data folder that is %s: the hook then reads the right one",
+  async (_, oldKey, read) => {
+    await setUp("--service", "--libvirt");
+    if (oldKey !== undefined) put(keyFile(DATA), oldKey);
+    put(keyFile("/srv/new"), "a key");
+    expect((await setUp("--service", "--data-dir", "/srv/new")).code).toBe(0);
+    expect(hook()).toBe(hookText(read, MARK));
+  },
+);
+
+test("without `--data-dir`, the units and the hook keep the service's data folder", async () => {
+  await setUp("--service", "--libvirt", "--data-dir", "/srv/own");
+  const args = ["setup", "--service", "--libvirt", "--yes", "--json", "--program", "/usr/bin/sojourn"];
+  const { stdout } = await runSojourn([...args, "--root", root], { env: { SOJOURN_DATA: "" } });
+  expect(JSON.parse(stdout)).toEqual({ steps: [], done: false });
+});
+
+test("the data folder may be a link to the place where it was moved", async () => {
+  put(keyFile("/srv/new"), "a key");
+  mkdirSync(join(root, dirname(DATA)), { recursive: true });
+  symlinkSync("../../srv/new", join(root, DATA));
+  expect(await setUp("--service")).toMatchObject({ code: 0, stderr: "" });
+  expect(existsSync(join(root, "srv/new/hooks/README"))).toBe(true);
+});
+
+const UUID = "6a1f0c1e-5d0c-4a39-9c52-0b8f6ad1c001";
+
+test.each([
+  ["a VM has left", `/srv/own/libvirt/elsewhere/${UUID}`, "away\n", "`sojourn destroy VM --purge`"],
+  [
+    "a VM has failover",
+    `/srv/own/leases/${UUID}`,
+    JSON.stringify({ hypervisor: "libvirt", uuid: UUID }),
+    "`sojourn protect VM --no-failover`",
+  ],
+  [
+    "its folder is not mounted",
+    "etc/fstab",
+    "# none\n/dev/sdb1\t/srv/  xfs defaults\n",
+    "/srv is not mounted",
+  ],
+])("`--undo` keeps the hook if %s, whichever data folder is named", async (_, path, text, words) => {
+  await setUp("--libvirt", "--data-dir", "/srv/own");
+  put(path, text);
+  expect(await setUp("--libvirt", "--undo")).toMatchObject({
+    code: 1,
+    stderr: expect.stringContaining(words),
+  });
+  expect(hook()).toBe(hookText("/srv/own", MARK));
+  rmSync(join(root, path));
+  expect((await setUp("--libvirt", "--undo")).code).toBe(0);
+  expect(existsSync(join(root, HOOK_PATH))).toBe(false);
+});
+
+test("`doctor` does not take a data folder that is not mounted for a new host", () => {
+  expect(examineMount("/tank data/s", root)).toBeUndefined();
+  put("etc/fstab", "/dev/sda1 / ext4\n#/dev/sdc /tank\\040data/s xfs\n/dev/sdb /tank\\040data xfs\n");
+  expect(examineMount("/tank data/s", root)).toMatchObject({
+    found: "/tank data, which holds /tank data/s, is not mounted",
+    isNeeded: true,
+  });
+  expect(examineMount("/tank data 2/s", root)).toBeUndefined();
 });
 
 test.skipIf(!mayMount())("the hook asks for no mount that only `setup`'s sandbox has", () => {

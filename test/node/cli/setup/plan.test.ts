@@ -14,7 +14,8 @@ import { dirname, join } from "node:path";
 import { afterEach, beforeEach, describe, expect, test } from "vitest";
 import { examineService } from "../../../../node/cli/doctor/service.ts";
 import { takeSteps } from "../../../../node/cli/setup/host-entries.ts";
-import { packagedDataFolder, planRemoval, planSetup } from "../../../../node/cli/setup/plan.ts";
+import { planRemoval, planSetup } from "../../../../node/cli/setup/plan.ts";
+import { serviceDataFolder } from "../../../../node/cli/setup/service-folder.ts";
 import { clusterFile } from "../../../../node/config/data-folder.ts";
 import { runSojourn } from "../run-sojourn.ts";
 
@@ -181,12 +182,21 @@ describe("when a host has the Debian package", () => {
   test("the units for another data folder are kept up to date in /etc", async () => {
     const dataDir = "/srv/the 100% data";
     await setUp({ dataDir });
-    expect(packagedDataFolder(root)).toBe(dataDir);
+    expect(serviceDataFolder(root)).toBe(dataDir);
     expect(await setUp({ dataDir })).toEqual([]);
     put(DOMAINS_UNIT, "# Not Sojourn's\n");
     put("etc/xen/scripts/block-sojourn", "# Written by Sojourn; changes are overwritten.\n");
     expect(await setUp({ dataDir })).toEqual(["rewrite etc/xen/scripts/block-sojourn"]);
-    expect((await examineService(UNIT, root))[0]?.found).toContain(`/${DOMAINS_UNIT}: changed here`);
+    const [finding] = await examineService(UNIT, root);
+    expect(finding?.found).toContain(`/${DOMAINS_UNIT}: changed here`);
+    expect(finding?.remedy).toMatch(/edit sojourn-domains.service`.* --data-dir '\/srv\/the 100% data'`$/);
+  });
+
+  test("a drop-in may name the data folder", () => {
+    expect(serviceDataFolder(root)).toBe("/var/lib/sojourn");
+    const text = "[Service]\nExecStart=\nExecStart=/usr/bin/sojourn up --existing-host --data-dir=/srv/s\n";
+    put(`${DAEMON_UNIT}.d/override.conf`, text);
+    expect(serviceDataFolder(root)).toBe("/srv/s");
   });
 });
 

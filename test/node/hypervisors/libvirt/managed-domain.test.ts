@@ -29,6 +29,7 @@ import {
 import { leftOverOf, removeLeftOver } from "../../../../node/data/domains/copies/left-over.ts";
 import { noteEnd } from "../../../../node/data/domains/guests/guest-end.ts";
 import { HostDomains } from "../../../../node/data/domains/host-domains.ts";
+import { layersIn } from "../../../../node/data/domains/layers/host-layers.ts";
 import { fencingFolder } from "../../../../node/data/leases/fencing-launch.ts";
 import { hostLeases } from "../../../../node/data/leases/host-leases.ts";
 import type { Leases } from "../../../../node/data/leases/leases.ts";
@@ -39,18 +40,20 @@ import { readSaved } from "../../../../node/fencing/orders.ts";
 import { DomainFolder } from "../../../../node/hypervisors/domain-folder.ts";
 import type { DomainSpec } from "../../../../node/hypervisors/hypervisor.ts";
 import { LibvirtConnections } from "../../../../node/hypervisors/libvirt/connections.ts";
-import { Elsewhere, HOOK_PATH } from "../../../../node/hypervisors/libvirt/elsewhere.ts";
+import { Elsewhere, HOOK_PATH, hookText } from "../../../../node/hypervisors/libvirt/elsewhere.ts";
 import { LibvirtHypervisor } from "../../../../node/hypervisors/libvirt/libvirt-hypervisor.ts";
 import { LibvirtSockets } from "../../../../node/hypervisors/libvirt/sockets.ts";
 import { writeMark } from "../../../../node/hypervisors/marks.ts";
 import { systemClock } from "../../../../node/system/clock.ts";
 import { NO_LOG } from "../../../../node/system/log.ts";
-import { layerName } from "../../../../protocol/layers.ts";
+import { layerName, withLayers } from "../../../../protocol/layers.ts";
 import type { DomainRecord } from "../../../../storage/metadata/records.ts";
 import { ExportRegistry } from "../../../../storage/nbd/export-registry.ts";
+import { isInstalled } from "../../../../testnet/harness/is-installed.ts";
 import { until } from "../../../../testnet/harness/waiting.ts";
 import { removeFuse } from "../../../../testnet/labs/failover/fuses.ts";
 import { MemoryMetadata } from "../../../storage/metadata/memory-metadata.ts";
+import { qemuImg } from "../../data/layers/layer-host.ts";
 import { RecordedHost } from "./recorded-host.ts";
 
 const ID = "0b5a4cf6-8e0f-4a52-9d4e-0d3b5f2f6a11";
@@ -186,6 +189,15 @@ test("a domain that is off stays off when it is taken over", async () => {
   expect(await domains.mine(id)).toMatchObject({ state: "stopped" });
   expect(asked("start")).toEqual([]);
   expect(domains.vbds.attached).toEqual([]);
+});
+
+test("a domain cannot move while the hook reads another data folder, unless that is a link to this one", async () => {
+  const record = await takeOver();
+  const former = join(host.root, "former");
+  host.put(HOOK_PATH, hookText(former, ""));
+  await expect(domains.survey(record)).rejects.toThrow(`hook reads another data folder, ${former}`);
+  symlinkSync(paths.dataDir, former);
+  await expect(domains.survey(record)).resolves.toMatchObject({ id: record.id });
 });
 
 test("a start by `virsh` is seen after a start by Sojourn has failed", async () => {
@@ -454,6 +466,23 @@ test("a layer that has become the disk of a VM of libvirt is not replaced", asyn
     "block commit",
   );
   expect(readFileSync(path, "utf8")).toBe("committed");
+});
+
+test.runIf(isInstalled("qemu-img"))("a changed backing file's remedy names the VM by its UUID", async () => {
+  const base = host.put("images/base", Buffer.alloc(VBD.sizeBytes, 1));
+  qemuImg("create", "-f", "qcow2", "-F", "raw", "-b", base, disk);
+  const listed = `<backingStore type='file'><format type='raw'/><source file='${base}'/><backingStore/></backingStore>`;
+  host.put("answers/dumpxml", host.answer("dumpxml--migratable").replace("<backingStore/>", listed));
+  const overlaid = { ...record, config: JSON.stringify({ uuid: UUID, qcow2: ["vda"] }) };
+  const vbds = await metadata.vbds.list(ID);
+  const overlays = await domains.layers.examine(overlaid, vbds);
+  await domains.layers.takeOver(ID, { overlays, vbds, note: () => undefined });
+  rmSync(base);
+  writeFileSync(base, Buffer.alloc(VBD.sizeBytes, 2));
+  const config = withLayers(overlaid.config, layersIn(overlays));
+  await expect(domains.layers.checked({ ...record, config })).rejects.toMatchObject({
+    remedy: expect.stringContaining(`virsh edit ${UUID}`),
+  });
 });
 
 test("the adapter's folder names no disk of a VM that was taken over", async () => {
