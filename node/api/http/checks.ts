@@ -15,7 +15,7 @@ export function checkRoutes(): Route[] {
       answers: { 200: CheckReport },
       run: async ({ path: { domain = "" }, call }) => ({
         status: 200,
-        body: await call("check", { domain }),
+        body: await call("check", { domain }, { isDetached: true }),
       }),
     }),
   ];

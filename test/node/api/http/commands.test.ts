@@ -1,4 +1,4 @@
-import { describe, expect, test } from "vitest";
+import { describe, expect, onTestFinished, test, vi } from "vitest";
 import type { ApiCall } from "../../../../node/contract/api.ts";
 import { NodeError } from "../../../../node/errors/errors.ts";
 import { domainDetail, domainRow, hopReport, hostRows, progress, readyRestart } from "../samples.ts";
@@ -310,4 +310,16 @@ test("replication and failover are set and ended over HTTP, by the role operate 
     { method: "guard", domain: "web", witnesses: ["gamma"] },
     { method: "unguard", domain: "web" },
   ]);
+});
+
+test("a check may take longer than other calls", async () => {
+  const limit = vi.spyOn(AbortSignal, "timeout").mockReturnValue(AbortSignal.abort());
+  onTestFinished(() => limit.mockRestore());
+  await using http = await startTestHttp({
+    check: ({ domain }, { signal }) => {
+      signal.throwIfAborted();
+      throw new NodeError("GENERATION_PASSED", { domain, asked: 2, generation: 3 });
+    },
+  });
+  expect((await http.ask("/api/v1/domains/web/checks", post({}))).text).toContain("GENERATION_PASSED");
 });
