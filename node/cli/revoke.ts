@@ -2,8 +2,10 @@
 
 import type { Command } from "commander";
 import { toType } from "../../protocol/command-text.ts";
+import { quietly } from "../../protocol/errors.ts";
 import type { AdmittedRow, Api } from "../contract/api.ts";
 import type { ControlClient } from "../contract/client.ts";
+import { namedHost } from "../contract/named-host.ts";
 import { type ApiOptions, addApiCommand, printResult, withClient } from "./command.ts";
 import { formatFittingTable } from "./fitting-table.ts";
 import { formatCount } from "./format.ts";
@@ -59,8 +61,9 @@ async function sign(
   client: ControlClient,
   revoked: { host: string; operatorKey: string; withAdmitted: boolean | undefined },
 ): Promise<string[]> {
-  const rows = await client.call("members", {});
-  const ids = rows.flatMap(({ host, hostName }) => ([host, hostName].includes(revoked.host) ? [host] : []));
+  const members = (await client.call("members", {})).filter(({ state }) => state !== "revoked");
+  // If the text fits no single member, the daemon says why: for example, that the host was revoked already.
+  const ids = quietly(() => [namedHost(members, revoked.host).host]) ?? [];
   const admitted = revoked.withAdmitted ? await client.call("admitted", { host: revoked.host }) : [];
   return signRevocation(client, revoked.operatorKey, [...ids, ...admitted.map(({ host }) => host)]);
 }
@@ -102,11 +105,12 @@ function formatAdmitted(rows: readonly AdmittedRow[]): string {
 
 function formatRevoked(result: Api["revoke"]["result"]): string {
   const { host, hostName, members, domains, excluded = [], wasExcluded } = result;
+  const byHost = [...Map.groupBy(domains, (domain) => domain.hostName ?? hostName)];
   if (wasExcluded) {
-    const vms = domains.length === 0 ? "its VMs" : domains.map(({ name }) => name).join(", ");
+    const running = byHost.map(([owner, vms]) => mayStillRun(owner, vms)).join("; ");
     const lines = [
       `${hostName} (${host}) is revoked here, but the cluster had excluded this host, and may never hear of it: run this on a member too.`,
-      `${hostName} may still run ${vms}. A restore or an adoption here would start a second guest.`,
+      `${running || `${hostName} may still run its VMs`}. A restore or an adoption here would start a second guest.`,
     ];
     return `${lines.map(printable).join("\n")}\n`;
   }
@@ -114,11 +118,18 @@ function formatRevoked(result: Api["revoke"]["result"]): string {
     `${hostName} (${host}) is revoked; the cluster has ${formatCount(members, "host")}.`,
     ...(excluded.length === 0 ? [] : [`Excluded with it: ${excluded.join(", ")}.`]),
     "It still knows the cluster's secret, but no host admits it: `sojourn rotate-secret` makes a new secret.",
-    ...domains.map(({ name, copies }) =>
-      copies.length === 0
-        ? `${name} was on it, and no other host has a replica: ${toType`sojourn restore ${name} --from FOLDER`} brings it back from a backup.`
-        : `${name} was on it: ${toType`sojourn recover ${name} --adopt --reason TEXT`} runs it on ${copies.join(" or ")}.`,
-    ),
+    ...byHost.flatMap(([owner, vms]) => [
+      `${mayStillRun(owner, vms)}. Unless ${owner} is off, a restore or an adoption starts a second guest.`,
+      ...vms.map(({ name, copies }) =>
+        copies.length === 0
+          ? `${name} was on ${owner}, and no member has a replica: ${toType`sojourn restore ${name} --from FOLDER`} brings it back from a backup.`
+          : `${name} was on ${owner}: ${toType`sojourn recover ${name} --adopt --reason TEXT`} runs it on ${copies.join(" or ")}.`,
+      ),
+    ]),
   ];
   return `${lines.map(printable).join("\n")}\n`;
+}
+
+function mayStillRun(hostName: string, vms: readonly { name: string }[]): string {
+  return `${hostName} may still run ${vms.map(({ name }) => name).join(", ")}`;
 }

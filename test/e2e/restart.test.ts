@@ -132,7 +132,7 @@ test("a guarded domain migrates, stops, crashes, and runs on an operator's word 
   );
   expect(on.restart).toMatchObject({ patience: 1, term: 1 });
   await refusal(alpha, ["release", "web"], "DOMAIN_GUARDED");
-  await refusal(alpha, ["leave"], "DOMAIN_GUARDED");
+  expect((await refusal(alpha, ["leave"], "DOMAIN_GUARDED")).remedy).toContain("`sojourn migrate web HOST`");
   const undo = ["setup", "--service", "--undo", "--yes", "--program", "/usr/bin/sojourn", "--data-dir", "/"];
   expect((await runSojourn([...undo, "--root", alpha.dataDir])).stderr).toContain("still has VMs: web");
   await refusal(alpha, ["protect", "web", "--restart", "--witness", "gama"], "HOST_UNKNOWN");

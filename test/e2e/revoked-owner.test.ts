@@ -11,7 +11,7 @@ import { closingWith } from "../../node/system/closing.ts";
 import { Cluster, ClusterHost } from "../../testnet/harness/cluster.ts";
 import { until } from "../../testnet/harness/waiting.ts";
 import { runSojourn } from "../node/cli/run-sojourn.ts";
-import { createDomain, refusal, sojourn } from "./hosts.ts";
+import { createDomain, refusal, sojourn, sojournJson } from "./hosts.ts";
 
 const MIB = 1 << 20;
 const WEB = { domain: "web" };
@@ -222,9 +222,17 @@ test("a host that was excluded with another joins again with its key, and starts
   for (const host of [alpha, beta, delta])
     await until("all have met", async () => (await aliveOn(host)) === 4);
   await replicate(alpha);
+  await until("beta knows the VM", async () => (await beta.call("list", {})).length === 1);
+  await until("beta knows the VM's replica", async () => {
+    const { stderr } = await sojourn(beta, "revoke", "alpha");
+    return stderr.includes("web (replicas: beta)");
+  });
   await cutPower(alpha);
   await gamma.kill9();
-  await beta.call("revoke", { host: "gamma", withAdmitted: true, force: true });
+  const refused = await refusal(beta, ["revoke", "gamma", "--with-admitted"], "HOST_HAS_DOMAINS");
+  expect(refused.message).toContain("alpha has web (replicas: beta)");
+  const { domains } = await beta.call("revoke", { host: "gamma", withAdmitted: true, force: true });
+  expect(domains).toEqual([{ name: "web", hostName: "alpha", copies: ["beta"] }]);
   await until("delta has the revocation", async () =>
     (await delta.call("members", {})).find(({ state }) => state === "revoked"),
   );
@@ -239,4 +247,30 @@ test("a host that was excluded with another joins again with its key, and starts
   expect(await alpha.call("show", WEB)).toMatchObject({ state: "running" });
   expect(await exclusionOf(alpha)).toBeUndefined();
   await alpha.call("destroy", WEB);
+});
+
+test("`revoke --with-admitted` is refused if the hosts together are a majority of a VM's voters", async () => {
+  const cluster = await Cluster.start({ names: ["alpha", "beta"] });
+  onTestFinished(() => cluster.stop());
+  const apart = await Cluster.start({ names: ["gamma"] });
+  onTestFinished(() => apart.stop());
+  const [alpha, beta] = [cluster.host("alpha"), cluster.host("beta")];
+  const gamma = await withNewKey(apart.host("gamma"), "join", await tokenOf(beta));
+  for (const host of [alpha, gamma])
+    await until(
+      "all have met",
+      async () => (await host.call("members", {})).filter(({ state }) => state === "alive").length === 3,
+    );
+  await replicate(alpha);
+  await sojournJson(alpha, "protect", "web", "--failover", "--witness", "gamma");
+  const { message } = await refusal(alpha, ["revoke", "beta", "--with-admitted"], "DOMAIN_GUARDED");
+  expect(message).toContain("without beta and gamma no majority");
+  // beta has admitted gamma, so --force would not help there.
+  expect((await sojourn(gamma, "revoke", "beta", "--with-admitted")).stderr).toContain("--only");
+  await createDomain(beta, "db", { fillBytes: MIB, vbdBytes: 4 * MIB, workload: "idle" });
+  await createDomain(gamma, "mail", { fillBytes: MIB, vbdBytes: 4 * MIB, workload: "idle" });
+  await until("alpha knows the VMs", async () => (await alpha.call("list", {})).length === 3);
+  const both = await refusal(alpha, ["revoke", "beta", "--with-admitted"], "HOST_HAS_DOMAINS");
+  expect(both.message).toContain("beta has db (no replica elsewhere), and gamma has mail");
+  await gamma.call("destroy", { domain: "mail" });
 });

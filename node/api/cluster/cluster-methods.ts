@@ -96,14 +96,14 @@ async function revoke(
     const reason = `the cluster no longer admits this host, so its members may never hear of this: run it on a member. If ${name} is stolen, and has revoked this host, add --force`;
     throw new NodeError("USAGE", { reason });
   }
-  const domains = domainsOf(deps, host);
-  if (domains.length > 0 && !force) {
-    const described = domains.map(({ name: domain, copies }) => {
-      return `${domain} (${copies.length === 0 ? "no replica elsewhere" : `replicas: ${copies.join(", ")}`})`;
-    });
-    throw new NodeError("HOST_HAS_DOMAINS", { host: name, domains: described });
+  const admitted = (withAdmitted ? cluster.list()!.admittedUnder(host) : []).map((member) => member.host);
+  // `cluster.revoke` refuses to exclude this host. A refusal here would advise --force, which does not help then.
+  const hosts = admitted.includes(self) ? [host] : [host, ...admitted];
+  const domains = domainsOf(deps, hosts);
+  if (!force) {
+    refuseDomains(domains);
+    refuseLastVoter(deps, hosts);
   }
-  if (!force) refuseLastVoter(deps, host);
   const before = cluster.members().filter((member) => member.host !== host);
   await cluster.revoke(host, { reason, withAdmitted, signed: signed.map(octets) });
   const after = new Set(cluster.members().map((member) => member.host));
@@ -134,13 +134,28 @@ function revokedAs(cluster: Cluster, query: string) {
   return revoked.find(({ host, name }) => host === query || name === query);
 }
 
-/** Returns the VMs that a host says it has, each with the names of the other hosts that have a copy. */
-function domainsOf(deps: ApiDeps, host: string): { name: string; copies: string[] }[] {
-  const claims = deps.placements.views().flatMap(({ claim }) => (claim.host === host ? [claim] : []));
-  return claims.map(({ name, replicas }) => ({
+type LeftDomain = { name: string; hostName: string; copies: string[] };
+
+/** Throws HOST_HAS_DOMAINS if there are VMs. Names those of all hosts, because --force overrides it for all. */
+function refuseDomains(domains: readonly LeftDomain[]): void {
+  if (domains.length === 0) return;
+  const described = domains.map(({ name, hostName, copies }, index) => {
+    const isOfNextHost = index > 0 && hostName !== domains[index - 1]!.hostName;
+    const replicas = copies.length === 0 ? "no replica elsewhere" : `replicas: ${copies.join(", ")}`;
+    return `${isOfNextHost ? `and ${hostName} has ` : ""}${name} (${replicas})`;
+  });
+  throw new NodeError("HOST_HAS_DOMAINS", { host: domains[0]!.hostName, domains: described });
+}
+
+/** Returns the VMs that these hosts say they have, host by host, each with the other hosts that have a copy. */
+function domainsOf(deps: ApiDeps, hosts: readonly string[]): LeftDomain[] {
+  const all = deps.placements.views().map(({ claim }) => claim);
+  const claims = hosts.flatMap((host) => all.filter((claim) => claim.host === host));
+  return claims.map(({ name, host, replicas }) => ({
     name,
+    hostName: hostNameOf(deps, host),
     copies: replicas
-      .filter((replica) => replica.host !== host)
+      .filter((replica) => !hosts.includes(replica.host))
       .toSorted((a, b) => b.generation - a.generation)
       .map((replica) => hostNameOf(deps, replica.host)),
   }));

@@ -56,7 +56,7 @@ export async function refuseLeaving({ failover, metadata, self }: ApiDeps): Prom
   for (const id of failover.domains) {
     const record = await metadata.domains.get(id);
     if (record?.owner !== self || isOffState(record.state)) continue;
-    const remedy = "`sojourn drain` moves the VM away first";
+    const remedy = `${toType`sojourn migrate ${record.name} HOST`} moves the VM away first`;
     throw new NodeError("DOMAIN_GUARDED", {
       domain: record.name,
       reason: "its guest would be powered off once this daemon has left",
@@ -65,20 +65,21 @@ export async function refuseLeaving({ failover, metadata, self }: ApiDeps): Prom
   }
 }
 
-/** Throws DOMAIN_GUARDED if a VM would have no majority of living voters without the host. */
-export function refuseLastVoter(deps: ApiDeps, host: string): void {
+/** Throws DOMAIN_GUARDED if a VM would have no majority of living voters without all of these hosts. */
+export function refuseLastVoter(deps: ApiDeps, hosts: readonly string[]): void {
   const { failover, membership, placements, self } = deps;
   for (const id of failover.domains) {
     const { guard } = failover.look(id)!.claim;
     const isLeft = (voter: string): boolean =>
-      voter !== host && (voter === self || membership.active().includes(voter));
-    if (!guard.voters.includes(host) || guard.voters.filter(isLeft).length >= majorityOf(guard)) continue;
+      !hosts.includes(voter) && (voter === self || membership.active().includes(voter));
+    const lost = hosts.filter((host) => guard.voters.includes(host)).map((host) => hostNameOf(deps, host));
+    if (lost.length === 0 || guard.voters.filter(isLeft).length >= majorityOf(guard)) continue;
     const domain = placements.view(id)?.claim.name;
     // Skip a lost VM that a restore has replaced: its voters still keep its failover group.
     if (domain === undefined) continue;
     throw new NodeError("DOMAIN_GUARDED", {
       domain,
-      reason: `without ${hostNameOf(deps, host)} no majority of its voters is up, so no host could run it`,
+      reason: `without ${lost.join(" and ")} no majority of its voters is up, so no host could run it`,
       remedy: `on its host, ${toType`sojourn protect ${domain} --failover --witness HOST`} chooses other voters; --force revokes the host anyway`,
     });
   }

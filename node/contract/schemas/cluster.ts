@@ -65,9 +65,17 @@ export const Revoked = z.strictObject({
   hostName: z.string(),
   members: Count,
   domains: z
-    .array(z.strictObject({ name: z.string(), copies: z.array(z.string()).readonly() }))
+    .array(
+      z.strictObject({
+        name: z.string(),
+        hostName: z.string().describe("the host that has the VM").exactOptional(),
+        copies: z.array(z.string()).readonly(),
+      }),
+    )
     .readonly()
-    .describe("the revoked host's VMs, each with the hosts that have a replica"),
+    .describe(
+      "the VMs of the revoked host and of the excluded ones, each with the other hosts that have a replica",
+    ),
   excluded: z
     .array(z.string())
     .readonly()

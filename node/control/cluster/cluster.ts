@@ -316,7 +316,7 @@ export class Cluster {
       if (operator !== undefined) refuseUnsigned(operator, { host, self: this.self }, options.signed);
       else if (host !== this.self && !list.membersWithout(host, keeps).has(this.self)) {
         const reason =
-          "that host admitted this one, which would be revoked too: revoke it without --with-admitted";
+          "that host admitted this one, which would be revoked too: revoke it with --only, and without --with-admitted";
         throw new NodeError("USAGE", { reason });
       }
       const { cluster } = list;

@@ -18,11 +18,13 @@ import { startTestDaemon } from "../api/test-daemon.ts";
 import { EXECUTABLE } from "./run-sojourn.ts";
 
 const CLUSTER = "ab".repeat(32);
+const BETA = "12D3KooWBetaBetaBeta";
 const row = { self: false, addresses: [], seenBy: "alpha", ageSeconds: 0 };
 const members: MemberRow[] = [
   { ...row, host: "A", hostName: "alpha", self: true, state: "alive" },
-  { ...row, host: "B", hostName: "beta", state: "dead" },
+  { ...row, host: BETA, hostName: "beta", state: "dead" },
   { ...row, host: "X", hostName: "gone", state: "revoked" },
+  { ...row, host: `${BETA.slice(0, 14)}Former`, hostName: "beta", state: "revoked" },
 ];
 
 let folder: string;
@@ -69,13 +71,15 @@ test("`operator-key` writes an encrypted key, allows the present members with it
   expect((await stat(file)).mode & 0o777).toBe(0o600);
   expect(await readFile(file, "utf8")).toMatch(/^-----BEGIN ENCRYPTED PRIVATE KEY-----/);
   const allowed = read(said[0]![0]);
-  expect(allowed).toMatchObject({ kind: "allow", cluster: CLUSTER, hosts: ["A", "B"] });
+  expect(allowed).toMatchObject({ kind: "allow", cluster: CLUSTER, hosts: [BETA, "A"] });
   const wrong = await sojourn(["operator-key", file, "--allow", "C"], "rose", daemon.socketPath);
   expect(wrong).toMatchObject({ code: 2, stderr: expect.stringContaining("the passphrase is wrong") });
   await sojourn(["operator-key", file, "--allow", "C"], "tulip", daemon.socketPath);
   expect(read(said[1]![0])).toEqual({ ...allowed, hosts: ["C"] });
-  await sojourn(["revoke", "beta", "--operator-key", file], "tulip", daemon.socketPath);
-  expect(read(said[2]![0])).toEqual({ ...allowed, kind: "revoke", hosts: ["B"] });
+  for (const query of [BETA.slice(0, 14), "beta"]) {
+    await sojourn(["revoke", query, "--operator-key", file], "tulip", daemon.socketPath);
+    expect(said.at(-1)!.map(read)).toEqual([{ ...allowed, kind: "revoke", hosts: [BETA] }]);
+  }
   const notes = join(folder, "notes.txt");
   await writeFile(notes, "hello");
   const none = await sojourn(["operator-key", notes], "", daemon.socketPath);

@@ -54,14 +54,30 @@ test.skipIf(!HAS_SCRIPT)(
     expect(await onTerminal("beta --with-admitted", "n", daemon)).toContain("nothing was changed");
     expect(await onTerminal("beta --only", "", daemon)).not.toContain("[y/N]");
     expect(await onTerminal("beta --with-admitted --yes", "", daemon)).not.toContain("[y/N]");
+    await onTerminal("beta --force", "y", daemon);
     expect(daemon.asked).toEqual([
       { host: "beta", withAdmitted: true },
       { host: "beta", withAdmitted: false },
       { host: "beta" },
       { host: "beta", withAdmitted: true },
+      { host: "beta", withAdmitted: true, force: true },
     ]);
   },
 );
+
+test("`revoke --force` warns of a second guest before it says how to bring the VMs back", async () => {
+  // A daemon of an earlier version names no host for a VM.
+  const domains = [
+    { name: "web", copies: ["alpha"] },
+    { name: "db", hostName: "gamma", copies: [] },
+  ];
+  await using daemon = await startTestDaemon({
+    revoke: () => ({ host: "B", hostName: "beta", members: 1, domains, excluded: ["gamma"] }),
+  });
+  const { stdout } = await runSojourn(["revoke", "beta", "--with-admitted", "--force"], daemon);
+  expect(stdout).toMatch(/beta may still run web\..*second guest.*\nweb was on beta: .*--adopt/);
+  expect(stdout).toMatch(/gamma may still run db\..*second guest.*\ndb was on gamma, .*sojourn restore/);
+});
 
 test("`revoke` without a terminal asks nothing, and does what its options say", async () => {
   await using daemon = await daemonThatRevokes();
