@@ -3,6 +3,7 @@
 import { readdirSync } from "node:fs";
 import { setTimeout as pause } from "node:timers/promises";
 import type { Command } from "commander";
+import { toType } from "../../protocol/command-text.ts";
 import type { DomainDetail, DomainRow, HostInfo } from "../contract/api.ts";
 import { ControlClient } from "../contract/client.ts";
 import { NodeError } from "../errors/errors.ts";
@@ -52,7 +53,7 @@ async function down(options: DownOptions): Promise<void> {
   if (options.ifUnneeded && needing.length > 0) throw new NodeError("DAEMON_NEEDED", { domains: needing });
   const [domain] = reports.flatMap(({ leased = [] }) => leased);
   if (options.ifUnneeded && domain !== undefined) {
-    const remedy = "`sojourn drain` moves the VM away first";
+    const remedy = `${toType`sojourn migrate ${domain} HOST`} moves the VM away first`;
     throw new NodeError("DOMAIN_GUARDED", {
       domain,
       reason: "its guest would be powered off once this daemon has left",

@@ -7,7 +7,7 @@
 const REMOVE = "`sojourn destroy VM --purge` removes a VM with the disks that Sojourn made for it";
 const PAUSE =
   "the hypervisor pauses a guest (`virsh suspend`, `xl pause`, or QMP's `stop`); except with Xen, a paused VM can be migrated, and stays paused";
-const HOST_OFF = "`sojourn drain` moves the VMs of this host away, before it is shut down";
+const HOST_OFF = "`sojourn drain --nearest` moves the VMs of this host away, before it is shut down";
 
 const INSTEAD: Readonly<Record<string, string>> = {
   rm: REMOVE,

@@ -13,8 +13,8 @@ import { parseXenConfig } from "./xen/config.ts";
 export type NetworkCard = {
   mac: string;
   network: string;
-  /** The card is an isolated port of its bridge. */
-  isIsolated?: true;
+  /** Set if the card is an isolated port of its bridge. `uuid` names the VM in libvirt. */
+  isolated?: { uuid: string };
   /** The running guest does not have this card. */
   isForNextBoot?: true;
 };
@@ -28,9 +28,11 @@ const CARDS: Readonly<Record<HypervisorKind, (config: string) => NetworkCard[]>>
       backend.type === "bridge" ? [{ mac, network: `bridge:${backend.bridge}` }] : [],
     ),
   libvirt: (config) => {
-    const { xml, definition } = parseLibvirtConfig(config);
+    const { uuid, xml, definition } = parseLibvirtConfig(config);
     // `xml` describes the running guest, and `definition` the guest of the next start.
-    const [present = [], next = []] = [xml, definition].filter((text) => text !== "").map(libvirtCardsOf);
+    const [present = [], next = []] = [xml, definition]
+      .filter((text) => text !== "")
+      .map((text) => libvirtCardsOf(text, uuid));
     const added = next.filter(
       (card) => !present.some(({ mac, network }) => mac === card.mac && network === card.network),
     );
@@ -54,12 +56,12 @@ export function cardsOf({
   return [...new Map(valid.map((card) => [`${card.mac} ${card.network}`, card])).values()];
 }
 
-function libvirtCardsOf(text: string): NetworkCard[] {
+function libvirtCardsOf(text: string, uuid: string): NetworkCard[] {
   const domain = parseXml(text);
   const networks = cardNetworksOf(domain);
   return elementsAt(domain, "devices", "interface").map((card, index) => ({
     mac: plainMac(attributeAt(card, "address", "mac")),
     network: networks[index]!,
-    ...(attributeAt(card, "isolated", "port") === "yes" && { isIsolated: true }),
+    ...(attributeAt(card, "isolated", "port") === "yes" && { isolated: { uuid } }),
   }));
 }

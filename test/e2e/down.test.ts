@@ -4,10 +4,12 @@ import { spawn } from "node:child_process";
 import { readFileSync } from "node:fs";
 import { expect, onTestFinished, test } from "vitest";
 import { socketsOfDaemons } from "../../node/cli/daemons-here.ts";
+import type { DomainDetail, DomainRow, HostInfo } from "../../node/contract/api.ts";
 import { Cluster } from "../../testnet/harness/cluster.ts";
 import { commandLine } from "../../testnet/harness/executable.ts";
 import { until } from "../../testnet/harness/waiting.ts";
-import { EXECUTABLE } from "../node/cli/run-sojourn.ts";
+import { startTestDaemon } from "../node/api/test-daemon.ts";
+import { EXECUTABLE, runSojourn } from "../node/cli/run-sojourn.ts";
 import { createDomain, expectUnharmed, refusal, sojourn } from "./hosts.ts";
 
 test("`sojourn down` ends the daemon but not its domains, and the next daemon takes them over", async () => {
@@ -31,6 +33,16 @@ test("`sojourn down` ends the daemon but not its domains, and the next daemon ta
   } finally {
     await cluster.stop();
   }
+});
+
+test("`down --if-unneeded` says how to move a VM away that needs a lease", async () => {
+  await using daemon = await startTestDaemon({
+    info: () => ({ host: "A", hostName: "alpha" }) as HostInfo,
+    list: () => [{ name: "web", host: "A", state: "running", restart: {} } as DomainRow],
+    show: () => ({}) as DomainDetail,
+  });
+  const { stderr } = await runSojourn(["down", "--if-unneeded"], daemon);
+  expect(stderr).toContain("`sojourn migrate web HOST`");
 });
 
 test("`sojourn down` returns although no process reaps the daemon", async () => {

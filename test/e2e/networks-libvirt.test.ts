@@ -99,7 +99,7 @@ describe.skipIf(libvirtLacks() !== undefined)("libvirt's default network follows
     const interfaces = () => lab.libvirt.run("beta", "ls", "/sys/class/net");
     await lab.libvirt.virsh("beta", "net-destroy default");
     await expect(lab.sojourn("beta", "network", "create", "virbr0")).rejects.toThrow(
-      "libvirt's stopped network default has a bridge virbr0",
+      /libvirt's stopped network default has a bridge virbr0.*delete the definition.*repeat `sojourn network create`/s,
     );
     expect(await lab.sojourn("alpha", "network", "create", "virbr0", "--lan", "virbr0")).toContain(
       "beta lacks virbr0: libvirt has a network default of its own there",

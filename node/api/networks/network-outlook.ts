@@ -95,10 +95,10 @@ function knownCutOff(deps: ApiDeps, move: Move): Obstacle | undefined {
   const part = network.parts.find((each) => each.host === host)!;
   if (isInLan) return part.exitFault?.isTotal ? part.exitFault : undefined;
   if (takesGateway(deps, move)) return undefined;
-  const isolated = validCardsOf(domain).find(
-    (card) => card.isIsolated && cardsOn(network.definition).includes(card.network),
+  const card = validCardsOf(domain).find(
+    (each) => each.isolated && cardsOn(network.definition).includes(each.network),
   );
-  if (isolated !== undefined && !isExit(part)) return isolation({ name: domain.name, mac: isolated.mac });
+  if (card?.isolated && !isExit(part)) return isolation(card.mac, card.isolated);
   return cutOffAt(network, part, sightOf(deps, network));
 }
 

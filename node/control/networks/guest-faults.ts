@@ -12,16 +12,16 @@ import { OBSTACLE_LENGTH_MAX } from "./signed-record.ts";
 export type OrphanedCard = UsedCard & { bridge: string };
 
 /** The taps of links are isolated ports too, and a bridge passes no frame between two such ports. */
-export function isolation({ name, mac }: Pick<UsedCard, "name" | "mac">): Obstacle {
+export function isolation(mac: string, { uuid }: { uuid: string }): Obstacle {
   return {
     reason: `the card ${mac} is an isolated port, which reaches no other host`,
-    remedy: `remove <port isolated='yes'/> with ${toType`virsh edit ${name}`}, and stop and start the VM`,
+    remedy: `remove <port isolated='yes'/> with ${toType`virsh edit ${uuid}`}, and stop and start the VM`,
   };
 }
 
 export function faultOf(card: UsedCard, part: Part, failed: readonly LoosePort[]): Obstacle | undefined {
   if (!card.isRunning) return undefined;
-  if (card.isIsolated && !isExit(part)) return isolation(card);
+  if (card.isolated && !isExit(part)) return isolation(card.mac, card.isolated);
   const port = failed.find(({ address }) => address === tapMacOf(card.mac));
   if (port === undefined) return undefined;
   return {

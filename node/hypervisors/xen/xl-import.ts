@@ -218,6 +218,7 @@ export function importXl(text: string, options: XlImportOptions = {}): XlImport 
   if (draft.unread.length > 0)
     draft.notes.push(`left out, because xl does not read them: ${draft.unread.join(", ")}`);
   takeDisks(draft);
+  takeCdroms(draft, options.name ?? draft.name);
   takeKernel(draft);
   takePv(draft, way);
   const { name, memoryBytes, vbds, notes, root, extra, maxmemBytes = 0 } = draft;
@@ -333,10 +334,10 @@ function takeDisks(draft: Draft): void {
   if (qdisks.length > 0 && qdisks.length === disks.length && config.type !== "hvm") config.backend = "qdisk";
   else if (qdisks.length > 0)
     notes.push(`${qdisks.join(", ")}: served by the kernel from now on, and not by QEMU as a qdisk`);
-  takeCdroms(draft);
 }
 
-function takeCdroms({ name, disks, config, notes }: Draft): void {
+/** `name`: the name that the VM boots under. */
+function takeCdroms({ disks, config, notes }: Draft, name: string): void {
   const cdroms = disks.filter(({ isCdrom }) => isCdrom);
   if (cdroms.length === 0) return;
   if (config.type !== "hvm") {

@@ -43,10 +43,12 @@ describe("why a VM is cut off", () => {
   test("an isolated port reaches its LAN only on a tied host", () => {
     const xml = `<domain><devices><interface type='bridge'><mac address='${web.mac}'/><source bridge='office'/>
       <port isolated='yes'/></interface></devices></domain>`;
-    const config = JSON.stringify({ uuid: "00000000-0000-4000-8000-000000000000", xml, definition: xml });
+    const uuid = "00000000-0000-4000-8000-000000000000";
+    const config = JSON.stringify({ uuid, xml, definition: xml });
     const card = { ...web, ...cardsOf({ hypervisor: "libvirt", config })[0]! };
-    const faults = viewOf(OFFICE, { a: { lan }, b: {} }).parts.map((part) => faultOf(card, part, [])?.reason);
-    expect(faults).toEqual([undefined, expect.stringContaining("isolated port")]);
+    const faults = viewOf(OFFICE, { a: { lan }, b: {} }).parts.map((part) => faultOf(card, part, []));
+    const remedy = expect.stringContaining(`virsh edit ${uuid}`);
+    expect(faults).toEqual([undefined, { reason: expect.stringContaining("isolated port"), remedy }]);
   });
 });
 

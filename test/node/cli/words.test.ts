@@ -33,6 +33,7 @@ describe("for users of xl, virsh, docker or consul", () => {
     const { code, stderr } = await runSojourn(["rm", "web"]);
     expect(code).toBe(2);
     expect(stderr).toContain("sojourn destroy VM --purge");
+    expect((await runSojourn(["evacuate"])).stderr).toContain("`sojourn drain --nearest` moves");
   });
 
   test("`info` with a domain, as in other tools, is answered with `sojourn show`", async () => {

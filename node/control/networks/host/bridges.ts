@@ -39,18 +39,27 @@ export function macOf(first: string, seed: string): string {
   return [first, ...hashOf(seed).slice(0, 10).match(/../g)!].join(":");
 }
 
-/** Throws Hindered if the network's name belongs to an interface that Sojourn has not made. */
-export function refuseForeign(site: Site, { hasLan }: { hasLan: boolean }): void {
+/**
+ * Throws Hindered if the network's name belongs to an interface that Sojourn has not made. `isCreator`: this host has
+ * defined the network. A refused `network create` leaves no network, so `network attach` may not help there.
+ */
+export function refuseForeign(
+  site: Site,
+  { hasLan, isCreator }: { hasLan: boolean; isCreator: boolean },
+): void {
   const { name } = site;
   const found = interfaceCalled(name);
   if (found === undefined || found.alias === aliasOf(site)) return;
-  const otherName = "give the network another name";
+  const otherName = "create the network under another name";
   if (found.ports === undefined)
     throw new Hindered({ reason: `${name} is a network card`, remedy: otherName });
+  const orCreate = isCreator
+    ? `, or ${toType`sojourn network create ${name} --lan ${name}`} if the network does not exist yet`
+    : "";
   throw new Hindered({
     reason: ownBridgeReason(name),
     remedy: hasLan
-      ? `if that is the same LAN, run ${toType`sojourn network attach ${name} --lan ${name}`} there; if not, ${otherName}`
+      ? `if that is the same LAN, run ${toType`sojourn network attach ${name} --lan ${name}`} there${orCreate}; for another LAN, ${otherName}`
       : otherName,
     isOtherLan: true,
   });

@@ -103,7 +103,10 @@ export class HostSetup {
         await this.#wakeLibvirt(lan.bridge);
       if (lan?.bridge === site.name) return void bridgeOfLan(site.name);
       const make = async (): Promise<void> => {
-        refuseForeign(site, { hasLan: definition.subnet === undefined });
+        refuseForeign(site, {
+          hasLan: definition.subnet === undefined,
+          isCreator: definition.createdBy === site.self,
+        });
         await this.#refuseLibvirtsName(part);
         await keepBridge(site, this.#scripts);
       };
@@ -233,13 +236,16 @@ export class HostSetup {
    * Throws Hindered if a stopped libvirt network uses the same bridge name, because that network could then never
    * start. Call this before first creating the bridge.
    */
-  async #refuseLibvirtsName({ id, definition: { name, libvirt } }: Part): Promise<void> {
+  async #refuseLibvirtsName({ id, definition: { name, libvirt, createdBy } }: Part): Promise<void> {
     if (this.#scripts.text(scriptName("5-bridge", id)) !== undefined) return;
     const owner = await this.libvirt.ownerOf(name, { orStopped: true }).catch(() => undefined);
     if (owner === undefined || owner === libvirt) return;
+    // A refused `network create` leaves no network to attach to.
+    const orCreate =
+      createdBy === this.#options.self ? ", or repeat `sojourn network create` if that was refused" : "";
     throw new Hindered({
       reason: `libvirt's stopped network ${owner} has a bridge ${name} there`,
-      remedy: `give the network another name, or run ${toType`virsh net-undefine ${owner}`} and ${toType`sojourn network attach ${name}`} there`,
+      remedy: `create the network under another name; or delete the definition of libvirt's network with ${toType`virsh net-undefine ${owner}`} there, and then run ${toType`sojourn network attach ${name}`}${orCreate}`,
       isOtherLan: true,
     });
   }

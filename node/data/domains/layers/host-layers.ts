@@ -506,10 +506,8 @@ export class HostLayers {
     disk: DiskFile,
     layers: readonly DiskLayer[],
   ): Promise<void> {
-    const guest = await this.#hypervisor(domain.hypervisor).manager?.overlays.chainOf(
-      domain.config,
-      disk.name,
-    );
+    const { manager } = this.#hypervisor(domain.hypervisor);
+    const guest = await manager?.overlays.chainOf(domain.config, disk.name);
     const files = guest?.listed.files ?? [];
     // Skip the check if a file was replaced since the guest opened it: the guest still reads the old one.
     if (files.length === 0 || files.some(({ path }) => guest?.hasOpen?.(path) === false)) return;
@@ -523,7 +521,7 @@ export class HostLayers {
         use: useOf(layers[0]!),
       });
     const reason = `this backing file of the disk ${disk.name}, or one below it, has changed, and libvirt's XML still lists it`;
-    const remedy = `take <backingStore> out with ${toType`virsh edit ${domain.name}`} and start the guest again: it then reads Sojourn's copies, which have the old contents`;
+    const remedy = `take <backingStore> out with ${toType`virsh edit ${manager!.uuidOf(domain.config)}`} and start the guest again: it then reads Sojourn's copies, which have the old contents`;
     throw new NodeError("FILE_UNUSABLE", { path: files[0]!.path, reason, remedy });
   }
 

@@ -22,7 +22,11 @@ async function outputOf(file: string): Promise<unknown[]> {
 
 describe.skipIf(!mayNamespaces())("a host's setup", () => {
   test("a host's own bridge that is missing is replaced only when asked", async () => {
+    const attach = "sojourn network attach br0 --lan br0";
     expect(await outputOf("own-bridge-process.ts")).toEqual([
+      { commands: [attach] },
+      // A refused `create` leaves no network to attach to.
+      { commands: [attach, "sojourn network create br0 --lan br0"] },
       { reason: "it already has a bridge br0 that Sojourn did not make", alias: "" },
       { reason: "its own bridge br0 is missing" },
       { reason: "its own bridge br0 is missing" },

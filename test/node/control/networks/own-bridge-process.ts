@@ -29,6 +29,11 @@ async function pass(isAttached: boolean): Promise<void> {
 }
 
 execFileSync("ip", ["link", "add", "br0", "type", "bridge"]);
+for (const createdBy of ["a", "b"]) {
+  const definition = { ...part.definition, createdBy };
+  const { remedy } = (await setup.bridge({ ...part, definition }, { isThorough: true }, undefined))!;
+  console.log(JSON.stringify({ commands: remedy.match(/sojourn [^`]*/g) }));
+}
 await pass(false);
 execFileSync("ip", ["link", "del", "br0"]);
 await pass(false);

@@ -187,6 +187,8 @@ describe("when an xl configuration is imported", () => {
     expect(vbds.map(({ name }) => name)).toEqual(["xvda1", "xvda2"]);
     expect(config.cdroms).toEqual([{ vdev: "hdc", image: "tools.iso" }, { vdev: "hdd" }, { vdev: "hdb" }]);
     expect(notes.join("\n")).toContain("`xl cd-insert web hdc /srv/iso/tools.iso` fills it");
+    const renamed = importXl(`${WEB.replace('"pvh"', '"hvm"')}${disks}`, { name: "shop" });
+    expect(renamed.notes.join("\n")).toContain("`xl cd-insert shop hdc ");
     const pvh = importXl(`${WEB}${disks}`);
     expect(pvh.config).not.toHaveProperty("cdroms");
     expect(pvh.notes.join("\n")).toContain("left out: hdc, hdd, hdb, because only HVM guests");
