@@ -55,6 +55,7 @@ export const CLI_MAY_IMPORT = [
   "node/contract/named-host.ts",
   "node/contract/unlisted.ts",
   "node/contract/methods.ts",
+  "protocol/errors.ts",
   "protocol/issue-words.ts",
   "protocol/names.ts",
   "node/contract/nearest-host.ts",

@@ -1,6 +1,6 @@
 /**
  * Answers HTTP requests. Checks where a request comes from, who sends it and what it contains, then calls the route
- * that matches it. The order of the checks is a part of the interface: see `docs/reference/http.md`.
+ * that matches it. The order of the checks is a part of the interface.
  */
 
 import { randomUUID } from "node:crypto";
