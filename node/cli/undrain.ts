@@ -56,7 +56,7 @@ async function undrain(
     // The generation grows with each move of a VM. If it is not the one in the note, the VM has been on another host
     // since then and has come back. The note is outdated.
     const isOld = row !== undefined && (note.generation ?? row.generation) !== row.generation;
-    if (isOld) await notes.remove(note);
+    if (isOld) await notes.remove(note).catch(() => undefined);
     else wanted.set(note.domain, { ...note, name: row?.name ?? note.name });
   }
   const unnoted = new Set(crashed.map(({ id }) => id).filter((id) => !wanted.has(id)));
@@ -147,7 +147,8 @@ async function startAgain(
     ...warnings,
   ];
   const isElsewhere = failure !== undefined && ELSEWHERE.has(failure.code);
-  if (failure === undefined || isElsewhere || isNew) await notes.remove(note);
+  // Nor must a full disk keep the next VMs off.
+  if (failure === undefined || isElsewhere || isNew) await notes.remove(note).catch(() => undefined);
   return {
     domain,
     name,

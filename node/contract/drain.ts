@@ -166,7 +166,8 @@ export class HostDrain {
     if (!nearest && this.#destinationOf(row) === undefined) return this.#stop(job, row.restart?.says);
     const first = await this.#tryToMove(job);
     if ("outcome" in first) return first;
-    if (isOff(row) || !this.#mayStop(first)) return failed(first.message);
+    if (isOff(row) || !this.#mayStop(first) || (await this.#isDestinationDrained()))
+      return failed(first.message);
     const stopped = await this.#stop(job, first.message);
     if (!all || stopped.outcome !== "stopped" || isHostStopping) return stopped;
     // Try again now that the VM is off: obstacles such as too little memory at the destination no longer apply.
@@ -203,7 +204,7 @@ export class HostDrain {
 
   /**
    * Whether to shut down a VM after a failed migration. False if it already runs at the destination. While this host
-   * stays up, also false for a wrong, unreachable or drained destination and for an undecided owner.
+   * stays up, also false for a wrong, unreachable or drained destination, an undecided owner, and a cancelled move.
    */
   #mayStop({ code, exitCode, detail }: ApiError): boolean {
     const { to, stopsUnmovable, isHostStopping } = this.#plan;
@@ -213,7 +214,16 @@ export class HostDrain {
     const isMistyped =
       (to !== undefined && NO_SUCH_HOST.has(code)) || ["CONTROL_BAD_PARAMS", "USAGE"].includes(code);
     const isOut = this.#isMoveAskedFor && (HOST_IS_OUT.has(code) || detail?.areHostsOut === true);
-    return isHostStopping || (exitCode !== EXIT_UNDECIDED && !isMistyped && !isOut);
+    const isCancelled = this.#isMoveAskedFor && code === "MIGRATION_CANCELLED";
+    return isHostStopping || (exitCode !== EXIT_UNDECIDED && !isMistyped && !isOut && !isCancelled);
+  }
+
+  /** Whether this host stays up, and the named one is in maintenance: while it shuts down, it refuses every VM. */
+  async #isDestinationDrained(): Promise<boolean> {
+    const { call, to, isHostStopping } = this.#plan;
+    if (to === undefined || isHostStopping) return false;
+    const hosts = await call("hosts", {}).catch(() => []);
+    return hosts.some(({ hostName, maintenance }) => hostName === to.hostName && maintenance !== undefined);
   }
 
   /** Returns the result if the VM has left the host, and else the error. */

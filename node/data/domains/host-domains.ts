@@ -476,14 +476,18 @@ export class HostDomains {
     try {
       await unlessFull(record, disks, hypervisor.shutdown(id));
     } catch (error) {
-      // The shutdown failed, and the guest runs on. So remove the note that `undrain` has to start it.
-      await this.#drained.remove(id);
+      // A guest that runs on keeps its note: it may only be slow, and `undrain` must start it if it ends later.
+      const status = await disks.status().catch(() => undefined);
+      if (shutdown.isOvertaken || (status !== undefined && isOff(status.state)))
+        await this.#drained.remove(id);
       if (!shutdown.isOvertaken) await this.endWindow(id);
       if (!shutdown.isOvertaken) throw error;
     }
     if (shutdown.isOvertaken) throw new NodeError("DOMAIN_DESTROYED", { domain: record.name });
     await this.#closeEnded(record, { isKnown });
-    return this.#setState(record, "stopped");
+    const stopped = await this.#setState(record, "stopped");
+    if (shutdown.isDrain) await this.#drained.confirm(record);
+    return stopped;
   }
 
   /**

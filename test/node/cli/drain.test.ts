@@ -11,7 +11,7 @@ import { NodeError } from "../../../node/errors/errors.ts";
 import { NO_LOG } from "../../../node/system/log.ts";
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
 import { environmentOf } from "../../../testnet/harness/executable.ts";
-import { domainDetail, domainRow, progress, readyRestart } from "../api/samples.ts";
+import { domainDetail, domainRow, hostRows, progress, readyRestart } from "../api/samples.ts";
 import { startTestDaemon, type TestDaemon } from "../api/test-daemon.ts";
 import { EXECUTABLE, runSojourn } from "./run-sojourn.ts";
 
@@ -48,6 +48,7 @@ let more: DomainRow[];
 let linkLost: PromiseWithResolvers<never> | undefined;
 /** The warnings with which `stop` answers. */
 let warnings: string[];
+let isBetaDrained: boolean;
 
 const record: DomainRecord = {
   id: domainRow.id,
@@ -75,6 +76,7 @@ beforeEach(async () => {
   hasQueue = false;
   endTogether = false;
   isGuarded = false;
+  isBetaDrained = false;
   [more, linkLost, warnings] = [[], undefined, []];
   whenStopped = () => undefined;
   bothWait = Promise.withResolvers();
@@ -125,6 +127,8 @@ beforeEach(async () => {
       if (domain === "id-of-dead") expect(noted()).toContain("dead");
       return act("start", domain);
     },
+    hosts: () =>
+      isBetaDrained ? [{ ...hostRows[1]!, maintenance: { since: "2026-01-02T03:04:05Z", by: "root" } }] : [],
     "away-from-home": () => more.filter(({ host, home }) => home !== undefined && host !== SELF),
     // A domain that is looked at still migrates at the first time, and has arrived at the second.
     show: ({ domain }) => {
@@ -342,6 +346,22 @@ describe("with `sojourn drain`", () => {
     const { code, stdout } = await runSojourn(["drain"], daemon);
     expect(code).toBe(1);
     expect(stdout).toContain("stopped mail\n");
+  });
+
+  test("`drain --to` leaves a VM running whose migration was cancelled by hand", async () => {
+    const facts = { domain: "web", host: "alpha", reason: "asked" };
+    refusals.set(`migrate to beta ${domainRow.id}`, new NodeError("MIGRATION_CANCELLED", facts));
+    const { code, stdout } = await runSojourn(["drain", "--to", "beta"], daemon);
+    expect({ code, stdout }).toEqual({ code: 1, stdout: expect.stringContaining("failed  web: ") });
+    expect(asked).not.toContain(`stop ${domainRow.id}`);
+  });
+
+  test("`drain --to` leaves a VM running that a destination in maintenance refuses", async () => {
+    const facts = { host: "beta", reasons: ["it is shutting down"] };
+    refusals.set(`migrate to beta ${domainRow.id}`, new NodeError("HOST_UNFIT", facts));
+    isBetaDrained = true;
+    expect((await runSojourn(["drain", "--to", "beta"], daemon)).code).toBe(1);
+    expect(asked).not.toContain(`stop ${domainRow.id}`);
   });
 
   test("`drain` cancels the move of a VM with failover whose destination has gone, and shuts the VM down", async () => {

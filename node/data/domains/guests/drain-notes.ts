@@ -3,9 +3,11 @@
  * VM in any other way removes its note.
  */
 
+import { toType } from "../../../../protocol/command-text.ts";
 import { messageOf, quietly } from "../../../../protocol/errors.ts";
 import type { DomainRecord } from "../../../../storage/metadata/records.ts";
 import { DrainedFile, type DrainNote } from "../../../config/drained-file.ts";
+import { NodeError } from "../../../errors/errors.ts";
 import type { Log } from "../../../system/log.ts";
 
 export class DrainNotes {
@@ -25,6 +27,20 @@ export class DrainNotes {
    */
   async add({ id, name, generation }: DomainRecord): Promise<void> {
     await this.#change(id, [{ domain: id, name, generation }]);
+  }
+
+  /**
+   * Tries again to note a VM that has ended, if `add` has failed: the journal may have freed its reserved space since.
+   * Throws FILE_UNUSABLE if the note is still missing.
+   */
+  async confirm(record: DomainRecord): Promise<void> {
+    if (!this.has(record.id)) await this.add(record);
+    if (this.has(record.id)) return;
+    throw new NodeError("FILE_UNUSABLE", {
+      path: this.#path,
+      reason: `it cannot be written, so ${record.name} is off now, and \`undrain\` will not start it`,
+      remedy: `make room in the data folder; ${toType`sojourn start ${record.name}`} starts the VM`,
+    });
   }
 
   /** An unreadable list must not keep a VM from being started. */

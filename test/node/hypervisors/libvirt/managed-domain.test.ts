@@ -16,6 +16,7 @@ import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { afterEach, beforeEach, expect, test } from "vitest";
 import { parseConfig } from "../../../../node/config/config.ts";
+import { DrainedFile } from "../../../../node/config/drained-file.ts";
 import { type HostPaths, hostPaths } from "../../../../node/config/host-paths.ts";
 import { disown } from "../../../../node/control/recovery/repair.ts";
 import { NbdAttachment } from "../../../../node/data/attachment/nbd-attachment.ts";
@@ -198,6 +199,14 @@ test("a domain cannot move while the hook reads another data folder, unless that
   await expect(domains.survey(record)).rejects.toThrow(`hook reads another data folder, ${former}`);
   symlinkSync(paths.dataDir, former);
   await expect(domains.survey(record)).resolves.toMatchObject({ id: record.id });
+});
+
+test("a guest that runs on after a drain's shutdown is still noted for `undrain`: it may end later", async () => {
+  const { id } = await takeOver();
+  says("running (booted)");
+  host.fail("shutdown", "the guest agent does not answer");
+  await expect(domains.stop(id, { isDrain: true })).rejects.toThrow("does not answer");
+  expect(new DrainedFile(paths.drained).read()).toMatchObject([{ domain: id }]);
 });
 
 test("a start by `virsh` is seen after a start by Sojourn has failed", async () => {

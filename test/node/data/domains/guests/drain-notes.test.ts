@@ -69,3 +69,12 @@ test("`undrain` will start only domains that `drain` has stopped and that no use
   await domains.purge(await domains.mine("mail"));
   expect(await noted(), "purged").toEqual([]);
 });
+
+test("a drain fails, and says so, if it cannot note a VM that it has stopped", async () => {
+  const vbds = [{ name: "root", sizeBytes: 1 << 20 }];
+  await domains.create({ name: "db", hypervisor: "wasm", memoryBytes: 4 << 20, config: "{}", vbds });
+  rmSync(paths.drained, { force: true });
+  mkdirSync(paths.drained);
+  await expect(domains.stop("db", { isDrain: true })).rejects.toThrow("db is off now");
+  expect(await domains.mine("db")).toMatchObject({ state: "stopped" });
+});
