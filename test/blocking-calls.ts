@@ -37,7 +37,7 @@ const OUTSIDE_DAEMON = /^node\/(?:archive|cli|package|page|switch|test-guest)\/|
  */
 export const BLOCKING_CALLS_MAX: Record<string, number> = {
   "node/api/http": 1,
-  "node/config": 9,
+  "node/config": 10,
   "node/control/cluster": 1,
   "node/control/maintain": 2,
   "node/control/networks": 24,

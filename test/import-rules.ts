@@ -64,6 +64,7 @@ export const CLI_MAY_IMPORT = [
   "node/contract/replication-notes.ts",
   "node/contract/way-back.ts",
   "protocol/labels.ts",
+  "node/config/service-folder.ts",
   "node/config/socket-path.ts",
   "node/errors/control-errors.ts",
   "node/errors/daemon-start.ts",

@@ -1,7 +1,7 @@
 /** `sojourn doctor`: reports what this host can do and what it lacks. It changes nothing and needs no daemon. */
 
 import type { Command } from "commander";
-import { dataFolder, defaultDataDir, SYSTEM_DATA_DIR } from "../config/socket-path.ts";
+import { dataFolder, defaultDataDir } from "../config/socket-path.ts";
 import { addCommand, printResult, withClient } from "./command.ts";
 import type { Finding } from "./doctor/finding.ts";
 import { printable } from "./output.ts";
@@ -28,19 +28,12 @@ Exit codes:
     .action(async ({ dataDir, ...options }: DoctorOptions) => {
       const { examineHost } = await import("./doctor/host.ts");
       const named = await namedDaemon();
-      const folder = dataFolder(dataDir ?? named?.dataDir ?? (await usualFolder()));
+      const folder = dataFolder(dataDir ?? named?.dataDir ?? defaultDataDir());
       const findings = await examineHost(folder, named?.dataDir === folder ? named : {});
       printResult(options, { findings }, () => formatFindings(findings));
       if (findings.some(({ state, isNeeded = false }) => state === "missing" && isNeeded))
         process.exitCode = 1;
     });
-}
-
-/** For root, that is the service's folder, unless SOJOURN_DATA names one. */
-async function usualFolder(): Promise<string> {
-  const { serviceDataFolder } = await import("./setup/service-folder.ts");
-  const usual = defaultDataDir();
-  return usual === SYSTEM_DATA_DIR && !process.env.SOJOURN_DATA ? (serviceDataFolder("/") ?? usual) : usual;
 }
 
 /**

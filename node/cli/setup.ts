@@ -9,6 +9,7 @@ import type { Command } from "commander";
 import { commandLine, toType } from "../../protocol/command-text.ts";
 import { clusterFile } from "../config/data-folder.ts";
 import { isPackaged, PACKAGED_PROGRAM } from "../config/package-places.ts";
+import { serviceDataFolder } from "../config/service-folder.ts";
 import { dataFolder, defaultDataDir, findSocketPath } from "../config/socket-path.ts";
 import { ControlClient } from "../contract/client.ts";
 import { NodeError } from "../errors/errors.ts";
@@ -51,11 +52,7 @@ export function addSetup(program: Command): void {
     .option("--libvirt", "install libvirt's hook, which lets no VM start here while it is on another host")
     .option("--undo", "remove the files that `setup` wrote, and nothing else")
     .option("--yes", "do it without asking; otherwise it shows the steps, and asks on a terminal")
-    .option(
-      "--data-dir <folder>",
-      "the host's data folder; without this, a service keeps its own",
-      defaultDataDir(),
-    )
+    .option("--data-dir <folder>", "the host's data folder", defaultDataDir())
     .option("--root <folder>", "the folder that has the host's files, such as a mounted image", THIS_HOST)
     .option("--program <path>", "what the service runs (default: this program, where it is now)")
     .option("--json", "print JSON; asks nothing")
@@ -105,7 +102,6 @@ async function planOf(
   const { stepsToSetUp, stepsToUndo } = await import("./setup/host-entries.ts");
   const { hookEntry, installedHook, libvirtEntries, reloadLibvirt } = await import("./setup/libvirt.ts");
   const { hasXen, planRemoval, planSetup } = await import("./setup/plan.ts");
-  const { serviceDataFolder } = await import("./setup/service-folder.ts");
   const { needsTest, refuseHomeProgram, unloadCommands } = await import("./setup/selinux.ts");
   const hasPackage = isPackaged(root);
   const isHost = options.xen === true || options.service === true;

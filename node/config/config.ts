@@ -428,7 +428,7 @@ export const NodeConfigSchema = z
       {
         description:
           "folder of the key, the metadata and the disks. It is named with --data-dir or SOJOURN_DATA, not in config.json, which lies in it",
-        reason: "`/var/lib/sojourn` for root's daemon, `~/.sojourn` for other users'",
+        reason: "for root, the service's or `/var/lib/sojourn`; for other users, `~/.sojourn`",
         placeholder: "folder",
       },
     ),

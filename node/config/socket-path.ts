@@ -7,6 +7,7 @@ import { pathMeant, readHandedText } from "../system/handed-text.ts";
 import { homeFolder } from "../system/own-user.ts";
 import { configFile } from "./data-folder.ts";
 import { parseHandedJson } from "./handed-json.ts";
+import { serviceDataFolder } from "./service-folder.ts";
 
 /**
  * Longest path of a unix socket in bytes. On Linux, `sun_path` holds 108 bytes including the terminator, and a longer
@@ -51,12 +52,14 @@ export function tooLongForDomains(
 export const SYSTEM_DATA_DIR = "/var/lib/sojourn";
 
 /**
- * Returns the data folder to use if the user names none. For root it is a system folder, for other users a folder in
- * their home directory. `SOJOURN_DATA` overrides both.
+ * Returns the data folder to use if the user names none. For root it is the service's or a system folder, for other
+ * users a folder in their home directory. `SOJOURN_DATA` overrides both. `root` is `/` except in tests.
  */
-export function defaultDataDir(env: NodeJS.ProcessEnv = process.env): string {
+export function defaultDataDir(env: NodeJS.ProcessEnv = process.env, root = "/"): string {
   if (env.SOJOURN_DATA) return dataFolder(env.SOJOURN_DATA);
-  return process.getuid?.() === 0 ? SYSTEM_DATA_DIR : join(homeFolder(), ".sojourn");
+  return process.getuid?.() === 0
+    ? (serviceDataFolder(root) ?? SYSTEM_DATA_DIR)
+    : join(homeFolder(), ".sojourn");
 }
 
 /**

@@ -7,6 +7,7 @@ import { existsSync } from "node:fs";
 import { basename, join } from "node:path";
 import { toType } from "../../../protocol/command-text.ts";
 import { isPackaged } from "../../config/package-places.ts";
+import { serviceDataFolder } from "../../config/service-folder.ts";
 import type { UnitOptions } from "../setup/systemd.ts";
 import type { Finding } from "./finding.ts";
 
@@ -47,7 +48,6 @@ export async function examineSetup(
 /** Checks whether files in /etc take the place of the package's units. */
 async function examinePackaged(unit: UnitOptions, root: string): Promise<Finding> {
   const { isChangedUnit } = await import("../setup/plan.ts");
-  const { serviceDataFolder } = await import("../setup/service-folder.ts");
   const { unitEntries } = await import("../setup/systemd.ts");
   const what = "setup";
   const dataDir = serviceDataFolder(root) ?? unit.dataDir;

@@ -4,6 +4,7 @@ import { existsSync, readdirSync, readFileSync } from "node:fs";
 import { join } from "node:path";
 import { quietly } from "../../../protocol/errors.ts";
 import { keyFile } from "../../config/data-folder.ts";
+import { serviceDataFolder } from "../../config/service-folder.ts";
 import { NodeError } from "../../errors/errors.ts";
 import {
   elsewhereFolder,
@@ -19,7 +20,6 @@ import { MARK } from "../../system/marked-file.ts";
 import { fileLabel } from "../../system/selinux.ts";
 import { dataMountOf, missingMountOf } from "./data-mount.ts";
 import type { HostEntry } from "./host-entries.ts";
-import { serviceDataFolder } from "./service-folder.ts";
 
 const SERVICES = ["libvirtd", "virtqemud"];
 
@@ -51,11 +51,23 @@ export function libvirtEntries(dataDir: string, root: string): HostEntry[] {
 export function installedHook(dataDir: string, root: string): HostEntry[] {
   const read = hookPlaces(root)?.dataDir;
   if (read === undefined || wouldOnlyHarm(dataDir, root)) return [];
-  const keyIn = (folder: string) => quietly(() => readFileSync(keyFile(join(root, folder)), "hex"));
-  const key = keyIn(dataDir);
-  const hasMoved = read === serviceDataFolder(root) && key !== undefined && (keyIn(read) ?? key) === key;
   const isOurs = readFileSync(join(root, HOOK_PATH), "utf8").includes(MARK);
-  return isOurs && (read === dataDir || hasMoved) ? [hookEntry(dataDir, root)] : [];
+  return isOurs && (read === dataDir || hasMoved(read, dataDir, root)) ? [hookEntry(dataDir, root)] : [];
+}
+
+/** Whether the service's present data folder, `from`, was moved or copied to `to`. */
+function hasMoved(from: string, to: string, root: string): boolean {
+  const keyIn = (folder: string) => quietly(() => readFileSync(keyFile(join(root, folder)), "hex"));
+  const key = keyIn(to);
+  // A folder that is not mounted has no key either. A new host's folder must not take over its hook.
+  const mayBeNewHost = missingMountOf(from, root) !== undefined && !hasLists(to, root);
+  return (
+    from === serviceDataFolder(root) && key !== undefined && (keyIn(from) ?? key) === key && !mayBeNewHost
+  );
+}
+
+function hasLists(dataDir: string, root: string): boolean {
+  return [elsewhereFolder(dataDir), marksFolder(dataDir)].some((folder) => existsSync(join(root, folder)));
 }
 
 /**
@@ -63,8 +75,7 @@ export function installedHook(dataDir: string, root: string): HostEntry[] {
  * Accept that risk only on a host where the hook has already had to protect a VM from running twice.
  */
 function wouldOnlyHarm(dataDir: string, root: string): boolean {
-  const lists = [elsewhereFolder(dataDir), marksFolder(dataDir)];
-  return lacksPolicy(root) && !lists.some((folder) => existsSync(join(root, folder)));
+  return lacksPolicy(root) && !hasLists(dataDir, root);
 }
 
 /** Throws SETUP_IN_USE if the hook keeps a VM from running twice, or if it may do so and its files are out of reach. */

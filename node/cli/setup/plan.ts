@@ -3,6 +3,8 @@
 import { existsSync, readFileSync } from "node:fs";
 import { join } from "node:path";
 import { isPackaged, PACKAGED_DATA_FOLDER } from "../../config/package-places.ts";
+import { namingUnit } from "../../config/service-folder.ts";
+import { NodeError } from "../../errors/errors.ts";
 import { blockScriptEntry } from "../../hypervisors/xen/block-script.ts";
 import { vifScriptEntry } from "../../hypervisors/xen/vif-script.ts";
 import { type HostEntry, type PlannedStep, stepsToSetUp, stepsToUndo } from "./host-entries.ts";
@@ -29,12 +31,24 @@ export async function planSetup(
   const { moves } = await readServiceSettings(root);
   const limits = limitEntries(root);
   const hasPackage = isPackaged(root);
+  refuseOverridden(unit, root);
   const own = hasPackage ? entriesBesidePackage(unit, root) : forXen ? xenEntries(unit) : unitEntries(unit);
   const entries = [...own, ...(moves ? limits : [])];
   const installed = new Set(entries.map(({ path }) => path));
   const former = [...(moves ? [] : limits), FORMER_ENTRY, ...(hasPackage ? hiding(unit) : [])];
   const needless = former.filter(({ path }) => !installed.has(path));
   return stepsToSetUp(entries, root, needless);
+}
+
+/** Throws USAGE if an administrator's file, which `setup` leaves alone, gives the daemon another data folder. */
+function refuseOverridden({ dataDir }: UnitOptions, root: string): void {
+  const named = namingUnit(root);
+  if (named === undefined || named.dataDir === dataDir) return;
+  const { path } = named;
+  const stays = named.isDropIn || (isPackaged(root) && !isAsWritten(readFileSync(join(root, path), "utf8")));
+  if (!stays) return;
+  const reason = `${path} starts the daemon with the data folder ${named.dataDir}: name ${dataDir} there first`;
+  throw new NodeError("USAGE", { reason });
 }
 
 /**

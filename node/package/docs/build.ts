@@ -82,7 +82,7 @@ function textOf({ description, defaultValue }: Option): string {
   if (defaultValue === undefined || defaultValue === false) return description;
   const value =
     defaultValue === defaultDataDir()
-      ? "`SOJOURN_DATA`, `/var/lib/sojourn` or `~/.sojourn`"
+      ? "`SOJOURN_DATA`, the service's, `/var/lib/sojourn` or `~/.sojourn`"
       : `\`${defaultValue}\``;
   return `${description} (default: ${value})`;
 }

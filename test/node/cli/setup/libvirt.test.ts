@@ -123,6 +123,15 @@ test.each([
   },
 );
 
+test("a new host's data folder does not take over the hook of one that is not mounted", async () => {
+  await setUp("--service", "--data-dir", "/tank/s");
+  const guarded = hookText("/tank/s", MARK, "/tank");
+  put(HOOK_PATH, guarded);
+  put(keyFile("/srv/new"), "a new key");
+  await setUp("--service", "--data-dir", "/srv/new");
+  expect(hook()).toBe(guarded);
+});
+
 test("without `--data-dir`, the units and the hook keep the service's data folder", async () => {
   await setUp("--service", "--libvirt", "--data-dir", "/srv/own");
   const args = ["setup", "--service", "--libvirt", "--yes", "--json", "--program", "/usr/bin/sojourn"];

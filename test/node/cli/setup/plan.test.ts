@@ -15,8 +15,9 @@ import { afterEach, beforeEach, describe, expect, test } from "vitest";
 import { examineService } from "../../../../node/cli/doctor/service.ts";
 import { takeSteps } from "../../../../node/cli/setup/host-entries.ts";
 import { planRemoval, planSetup } from "../../../../node/cli/setup/plan.ts";
-import { serviceDataFolder } from "../../../../node/cli/setup/service-folder.ts";
 import { clusterFile } from "../../../../node/config/data-folder.ts";
+import { serviceDataFolder } from "../../../../node/config/service-folder.ts";
+import { defaultDataDir } from "../../../../node/config/socket-path.ts";
 import { runSojourn } from "../run-sojourn.ts";
 
 const UNIT = { program: ["/usr/bin/sojourn"], dataDir: "/var/lib/sojourn" };
@@ -175,8 +176,8 @@ describe("when a host has the Debian package", () => {
     await setUp();
     expect(changed()).toEqual([]);
     put(DAEMON_UNIT, RELEASED_UNIT.replace("ExecStart=", "ExecStart=/usr/bin/nice -n 5 "));
-    await setUp();
-    expect(changed()).toEqual([DAEMON_UNIT]);
+    await setUp({ dataDir: "/srv/data" });
+    expect(changed()).toEqual([DAEMON_UNIT, DOMAINS_UNIT]);
   });
 
   test("the units for another data folder are kept up to date in /etc", async () => {
@@ -192,11 +193,13 @@ describe("when a host has the Debian package", () => {
     expect(finding?.remedy).toMatch(/edit sojourn-domains.service`.* --data-dir '\/srv\/the 100% data'`$/);
   });
 
-  test("a drop-in may name the data folder", () => {
+  test("a drop-in may name the data folder; root's commands then use it, and `setup` accepts no other", async () => {
     expect(serviceDataFolder(root)).toBe("/var/lib/sojourn");
     const text = "[Service]\nExecStart=\nExecStart=/usr/bin/sojourn up --existing-host --data-dir=/srv/s\n";
     put(`${DAEMON_UNIT}.d/override.conf`, text);
     expect(serviceDataFolder(root)).toBe("/srv/s");
+    expect(defaultDataDir({}, root) === "/srv/s").toBe(process.getuid?.() === 0);
+    await expect(setUp({ dataDir: "/srv/new" })).rejects.toThrow("override.conf starts the daemon with");
   });
 });
 
