@@ -5,17 +5,17 @@
  */
 
 import { existsSync, readFileSync } from "node:fs";
-import { rm } from "node:fs/promises";
+import { rm, stat } from "node:fs/promises";
 import { join } from "node:path";
 import { toType } from "../../../../protocol/command-text.ts";
 import { nodeOfPath } from "../../../../storage/files/file-identity.ts";
-import { namesIn } from "../../../../storage/files/missing.ts";
+import { namesIn, unlessMissing } from "../../../../storage/files/missing.ts";
 import type { Metadata } from "../../../../storage/metadata/metadata.ts";
 import type { DomainRecord, VbdRecord } from "../../../../storage/metadata/records.ts";
 import type { HostPaths } from "../../../config/host-paths.ts";
 import { NodeError } from "../../../errors/errors.ts";
 import { readChain } from "../../../hypervisors/backing-chain.ts";
-import { type DomainSpec, isOff, type Release } from "../../../hypervisors/hypervisor.ts";
+import { type DomainSpec, type Hypervisor, isOff, type Release } from "../../../hypervisors/hypervisor.ts";
 import type { ReleasedHere } from "../../../ipc/data-side.ts";
 import { replaceFile } from "../../../system/replace-file.ts";
 import type { HostDomains } from "../host-domains.ts";
@@ -42,10 +42,11 @@ export async function releaseDomain(deps: ReleaseDeps, record: DomainRecord): Pr
     const remedy = `once it is off, ${toType`sojourn destroy ${name} --purge --only-copy`} deletes it, with its disks`;
     throw new NodeError("RELEASE_REFUSED", { domain: name, reason, remedy });
   }
-  const { state } = await hypervisor.status(id);
-  if (!isOff(state)) throw new NodeError("DOMAIN_STATE", { domain: name, state, wanted: "shutoff" });
+  await refuseUnlessEnded(hypervisor, record);
   const vbds = await domains.vbds.vbdsOf(record);
   const places = vbds.map((vbd) => ({ ...vbd, path: releasedPlace(vbd, { ...deps, record }) }));
+  for (const [index, vbd] of vbds.entries())
+    if (vbd.path !== places[index]!.path) await refuseMissing(vbd, name);
   const { file } = hypervisor.release(domains.vbds.spec(record, places));
   if (file !== undefined) refuseOther(file, name);
   await hypervisor.destroy(id);
@@ -57,16 +58,32 @@ export async function releaseDomain(deps: ReleaseDeps, record: DomainRecord): Pr
   await metadata.journal.commit({ vbds: places });
   if (file !== undefined) await replaceFile(file.path, file.text);
   await removeFormerNames(deps.paths.domainFolder(id), places);
-  const left = (await domains.purge(record)).filter((path) => places.every((place) => place.path !== path));
+  // Spare the disks: a volume that Sojourn has created keeps its name, so the purge would delete it.
+  const disks = places.map(({ path }) => path);
+  const left = (await domains.purge(record, disks)).filter((path) => !disks.includes(path));
   return {
     vbds: places.map(({ name: vbd, path }) => ({ name: vbd, path })),
     ...(file && { file: file.path }),
-    lines: [
-      ...lines,
-      ...layerLines,
-      ...left.map((path) => `${path} is an older replica, which nothing needs`),
-    ],
+    lines: [...lines, ...layerLines, ...left.map((path) => `left as it is: ${path}`)],
   };
+}
+
+async function refuseUnlessEnded(hypervisor: Hypervisor, { id, name: domain }: DomainRecord): Promise<void> {
+  const { state, isSilent, isRebooting } = await hypervisor.status(id);
+  if (isSilent) {
+    const reason = "its process does not answer, so its guest may still be running";
+    const remedy = `try again later; ${toType`sojourn destroy ${domain}`} ends it at once, like a power cut`;
+    throw new NodeError("RELEASE_REFUSED", { domain, reason, remedy });
+  }
+  const now = isRebooting ? "running" : state;
+  if (!isOff(now)) throw new NodeError("DOMAIN_STATE", { domain, state: now, wanted: "shutoff" });
+}
+
+async function refuseMissing({ name, path, sizeBytes }: VbdRecord, domain: string): Promise<void> {
+  if ((await stat(path).catch(unlessMissing)) !== undefined) return;
+  const reason = `${path}, the file of its disk ${name}, is missing`;
+  const remedy = `put the file back, and run this again; if it is lost, ${toType`truncate --size ${String(sizeBytes)} ${path}`} creates an empty one`;
+  throw new NodeError("RELEASE_REFUSED", { domain, reason, remedy });
 }
 
 /** Returns the spec with each layer replaced by the backing file that the overlay's header names. */

@@ -1,3 +1,4 @@
+import { execSync, spawn } from "node:child_process";
 import {
   existsSync,
   mkdirSync,
@@ -9,7 +10,7 @@ import {
 } from "node:fs";
 import { tmpdir } from "node:os";
 import { dirname, join } from "node:path";
-import { afterEach, beforeEach, expect, test } from "vitest";
+import { afterEach, beforeEach, expect, onTestFinished, test, vi } from "vitest";
 import { hostPaths } from "../../../../../node/config/host-paths.ts";
 import { NbdAttachment } from "../../../../../node/data/attachment/nbd-attachment.ts";
 import { releaseDomain } from "../../../../../node/data/domains/changes/release.ts";
@@ -20,6 +21,7 @@ import { QmpConnections } from "../../../../../node/hypervisors/qmp/qmp-connecti
 import { XenHypervisor } from "../../../../../node/hypervisors/xen/xen-hypervisor.ts";
 import { systemClock } from "../../../../../node/system/clock.ts";
 import { NO_LOG } from "../../../../../node/system/log.ts";
+import { startTimeOf } from "../../../../../node/system/process-start.ts";
 import { WasmHypervisor } from "../../../../../node/test-guest/wasm-hypervisor.ts";
 import type { DomainRecord } from "../../../../../storage/metadata/records.ts";
 import { ExportRegistry } from "../../../../../storage/nbd/export-registry.ts";
@@ -47,7 +49,12 @@ beforeEach(() => {
   // A program that takes the place of xl, on a host without domains.
   const xl = join(folder, "xl");
   writeFileSync(xl, "#!/bin/sh\n", { mode: 0o755 });
-  const host = { xl, kernelFolder: paths.kernels, configFolder: join(folder, "xen", "sojourn") };
+  const host = {
+    xl,
+    kernelFolder: paths.kernels,
+    configFolder: join(folder, "xen", "sojourn"),
+    zfsDataset: "tank",
+  };
   mkdirSync(host.configFolder, { recursive: true });
   const qemu = { executable: "qemu-system-x86_64", acceleration: "kvm", extraArguments: true } as const;
   const qmp = new QmpConnections();
@@ -68,7 +75,10 @@ beforeEach(() => {
     changed: () => {},
   });
 });
-afterEach(() => rmSync(folder, { recursive: true }));
+afterEach(() => {
+  vi.unstubAllEnvs();
+  rmSync(folder, { recursive: true });
+});
 
 async function recordOf(hypervisor: string, config = "{}"): Promise<DomainRecord> {
   const files = { root: theirs, data: ours };
@@ -113,6 +123,55 @@ test("a released Xen domain gets an xl configuration with its own disks, and Soj
   expect(await metadata.vbds.list(ID)).toEqual([]);
   expect(existsSync(ours)).toBe(false);
   expect(readdirSync(join(folder, "data", "vbds"))).toEqual(["released"]);
+});
+
+test("a release keeps a volume that Sojourn has created", async () => {
+  const [volume, calls] = [`tank/sojourn-${ID}-root`, join(folder, "calls")];
+  const zfs = `#!/bin/sh\necho "$*" >>${calls}\ncase $* in *snapshot*) ;; list*) echo ${volume} ;; esac\n`;
+  writeFileSync(join(folder, "zfs"), zfs, { mode: 0o755 });
+  writeFileSync(calls, "");
+  vi.stubEnv("PATH", `${folder}:${process.env.PATH}`);
+  theirs = `/dev/zvol/${volume}`;
+  const { vbds } = await release(await recordOf("xen"));
+  expect(vbds[0]!.path).toBe(theirs);
+  expect(readFileSync(calls, "utf8")).not.toContain("destroy");
+});
+
+test("a release names a disk that was set aside, and does not call it needless", async () => {
+  const aside = `${ours}.aside-2-1`;
+  writeFileSync(aside, "the last writes");
+  expect((await release(await recordOf("qemu"))).lines).toContain(`left as it is: ${aside}`);
+});
+
+test("a release does not end a QEMU that does not answer", async () => {
+  const qemu = spawn("cat");
+  onTestFinished(() => void qemu.kill());
+  const record = await recordOf("qemu");
+  const run = join(hostPaths(join(folder, "data")).runDir, ID);
+  mkdirSync(run, { recursive: true });
+  const guest = { pid: qemu.pid, startTime: startTimeOf(qemu.pid!) };
+  writeFileSync(join(run, "process.json"), JSON.stringify(guest));
+  await expect(release(record)).rejects.toMatchObject({
+    code: "RELEASE_REFUSED",
+    remedy: expect.stringContaining("`sojourn destroy web`"),
+  });
+  expect(await domains.hypervisor("qemu").status(ID)).toMatchObject({ isSilent: true });
+  await domains.hypervisor("qemu").destroy(ID);
+  await release(record);
+});
+
+test("a release is refused while a file that it has to move is missing, and its remedy leads out", async () => {
+  const record = await recordOf("xen");
+  rmSync(ours);
+  const command = `truncate --size ${SIZE_BYTES} ${ours}`;
+  await expect(release(record)).rejects.toMatchObject({
+    code: "RELEASE_REFUSED",
+    remedy: expect.stringContaining(command),
+  });
+  expect(await metadata.vbds.get(ID, "data")).toMatchObject({ path: ours });
+  expect(existsSync(join(folder, "xen", "web.cfg"))).toBe(false);
+  execSync(command);
+  for (const { path } of (await release(record)).vbds) expect(existsSync(path)).toBe(true);
 });
 
 test("a release stays within its folders, whatever name another host gave the domain before", async () => {
