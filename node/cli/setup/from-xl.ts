@@ -6,11 +6,13 @@
 import { realpath } from "node:fs/promises";
 import { join } from "node:path";
 import { setTimeout as pause } from "node:timers/promises";
+import { quietly } from "../../../protocol/errors.ts";
 import { namesIn } from "../../../storage/files/missing.ts";
 import { NodeError } from "../../errors/errors.ts";
 import { parseRunningConfig } from "../../hypervisors/xen/running-config.ts";
 import { runningXen } from "../../hypervisors/xen/xen-versions.ts";
 import { Xl } from "../../hypervisors/xen/xl.ts";
+import { parseXlDisk } from "../../hypervisors/xen/xl-disk.ts";
 import {
   importXl,
   type PvWay,
@@ -54,7 +56,7 @@ export async function readXlDomain(
   const defaults = await defaultsOf(xlConf);
   const options = { defaults, file, ...(type && { type }), ...(name && { name }) };
   const imported = await importFile(file, options);
-  const link = await autostartOf(file, autoFolder);
+  const link = await autostartOf(file, imported, autoFolder);
   if (link !== undefined) throw new NodeError("XL_AUTOSTART", { file, link });
   const guest = await guestOf(xl, imported.name);
   if (guest === undefined) return imported;
@@ -114,15 +116,36 @@ async function importFile(file: string, options: XlImportOptions): Promise<XlImp
   }
 }
 
-async function autostartOf(file: string, folder: string): Promise<string | undefined> {
+/** Returns the entry of the folder that boots the VM: a link to its file, or another configuration of it. */
+async function autostartOf(file: string, vm: XlImport, folder: string): Promise<string | undefined> {
   const path = await realpath(file);
   const names = await namesIn(folder);
   for (const name of names) {
     const link = join(folder, name);
     // `xendomains` cannot start a VM from a link that leads nowhere either.
     if ((await realpath(link).catch(() => undefined)) === path) return link;
+    if (await bootsSameVm(link, vm)) return link;
   }
   return undefined;
+}
+
+/** True if the configuration has the VM's name, or one of its disks. Two VMs may share a disk that both only read. */
+async function bootsSameVm(file: string, { name, vbds, config }: XlImport): Promise<boolean> {
+  // Ignore a file that cannot be read or parsed: xl boots nothing from it.
+  const settings = quietly(() => parseXlSyntax(readConfiguration(file))) ?? [];
+  const setting = (wanted: string) => settings.find(({ key }) => key === wanted)?.value;
+  if (setting("name") === name) return true;
+  // A disk's path may lead nowhere now, as that of an inactive volume does.
+  const resolved = (path: string): Promise<string> => realpath(path).catch(() => path);
+  for (const text of [setting("disk") ?? []].flat()) {
+    const disk = quietly(() => parseXlDisk(String(text)));
+    if (disk === undefined || disk.isCdrom) continue;
+    for (const vbd of vbds) {
+      if (disk.isReadOnly && config.readOnly?.includes(vbd.name)) continue;
+      if ((await resolved(vbd.path)) === (await resolved(disk.path))) return true;
+    }
+  }
+  return false;
 }
 
 /**

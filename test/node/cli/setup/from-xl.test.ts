@@ -118,6 +118,31 @@ describe("when a domain is taken over from xl", () => {
     });
   });
 
+  it("another file that xendomains boots is refused if it has the domain's name or one of its disks", async () => {
+    const copy = join(options.autoFolder, "copy.cfg");
+    const [disk, alias] = [join(folder, "disk"), join(folder, "alias")];
+    writeFileSync(disk, "");
+    symlinkSync(disk, alias);
+    writeFileSync(file, `${TEXT}disk += [ '${disk},raw,xvdb,ro' ]\n`);
+    for (const text of [
+      TEXT,
+      `name = "web"\ndisk = [ 'drbd:web,xvda,w' ]`,
+      `name = "old"\npci = [ '03:00.0' ]\ndisk = [ 'drbd:web,xvda,w', 'phy:/dev/vg0/web,xvdb,w' ]`,
+      `name = "old"\ndisk = [ '${alias},raw,xvda,rw' ]`,
+    ]) {
+      writeFileSync(copy, text);
+      await expect(readXlDomain(file, options)).rejects.toMatchObject({
+        code: "XL_AUTOSTART",
+        remedy: expect.stringContaining(copy),
+      });
+    }
+    mkdirSync(join(options.autoFolder, "folder"));
+    for (const text of ["nothing that xl reads", `name = "mail"\ndisk = [ '${disk},raw,xvda,ro' ]`]) {
+      writeFileSync(copy, text);
+      expect(await readXlDomain(file, options)).toMatchObject({ name: "web" });
+    }
+  });
+
   it("an xl setting that Sojourn does not support is refused with its line and a remedy", async () => {
     writeFileSync(file, `${TEXT}pci = [ '03:00.0' ]\n`);
     await expect(readXlDomain(file, options)).rejects.toMatchObject({
