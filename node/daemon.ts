@@ -61,6 +61,7 @@ import { OffenceLog } from "./control/peers/offence-log.ts";
 import { holdersOf } from "./control/placement/holders.ts";
 import { takeOverFolder } from "./control/recovery/new-key.ts";
 import { Recovery } from "./control/recovery/recovery.ts";
+import { refuseUnfinishedRepair } from "./control/recovery/repair.ts";
 import { HostLinks } from "./control/switch/host-links.ts";
 import { nodeErrorOf } from "./errors/told-errors.ts";
 import type { MeetingSide } from "./ipc/meeting-side.ts";
@@ -541,8 +542,15 @@ async function openMetadata(
 ): Promise<LevelMetadata> {
   const { metadata: folder, reserve: file } = paths;
   const reserve = new SpaceReserve(folder, file);
+  // Check before opening, to leave the lock to a running repair.
+  await refuseUnfinishedRepair(paths.dataDir);
   const metadata = await LevelMetadata.open({ folder, reserve }).catch((error: unknown) => {
     throw nodeErrorOf(error);
+  });
+  // A repair may have begun just before this process took the lock.
+  await refuseUnfinishedRepair(paths.dataDir).catch(async (error: unknown) => {
+    await metadata.close();
+    throw error;
   });
   reserve.keep();
   const before = await metadata.follow(paths);

@@ -21,8 +21,19 @@ export type Database = Level<string, Uint8Array>;
  */
 const levelWithRepair = Level as unknown as { repair(location: string): Promise<void> };
 
+/** Throws METADATA_LOCKED if the database is open. Changes no record, even in a damaged database. */
+export async function refuseLocked(folder: string): Promise<void> {
+  // With these options every open fails, right after LevelDB has tried the lock.
+  await new Level(folder, { createIfMissing: false, errorIfExists: true }).open().catch(async (error) => {
+    const failure = await openErrorOf(folder, error);
+    if (failure.code === "METADATA_LOCKED") throw failure;
+  });
+}
+
 /** Runs LevelDB's own repair. Throws METADATA_LOCKED, METADATA_CORRUPT, METADATA_FULL, METADATA_UNAVAILABLE. */
 export async function repairDatabase(folder: string): Promise<void> {
+  // The repair ignores the lock, and would move away the log to which a running daemon writes.
+  await refuseLocked(folder);
   try {
     await levelWithRepair.repair(folder);
   } catch (error) {

@@ -3,8 +3,12 @@
  * be outdated: a VM that was handed over may look as if this host still owned it.
  */
 
-import { cp, mkdir } from "node:fs/promises";
+import { cp, mkdir, rm, stat, writeFile } from "node:fs/promises";
+import { dirname } from "node:path";
 import { messageOf } from "../../protocol/errors.ts";
+import { syncPath } from "../blocks/layer-file.ts";
+import { unlessMissing } from "../files/missing.ts";
+import { metadataErrorOf, refuseLocked } from "./level-database.ts";
 import { LevelStore } from "./level-store.ts";
 import { MetadataError } from "./metadata-errors.ts";
 import { RecordSpace } from "./record-space.ts";
@@ -13,10 +17,18 @@ import { SCHEMA } from "./schema.ts";
 
 /**
  * Copies the whole folder next to itself, then lets LevelDB repair it. `LevelMetadata.repaired` names the copy from
- * then on. Throws METADATA_LOCKED, METADATA_CORRUPT, METADATA_FULL, METADATA_UNAVAILABLE.
+ * then on. The repair counts as unfinished until the caller calls `finishRepair`.
+ * Throws METADATA_LOCKED, METADATA_CORRUPT, METADATA_FULL, METADATA_UNAVAILABLE.
  */
 export async function repairMetadata(folder: string): Promise<{ copy: string }> {
+  await refuseLocked(folder);
   const copy = await copyAside(folder);
+  try {
+    await writeFile(unfinishedMark(folder), "", { mode: 0o600, flush: true });
+    await syncPath(dirname(folder));
+  } catch (error) {
+    throw metadataErrorOf(folder, error);
+  }
   const store = await LevelStore.repair(folder);
   try {
     const schema = new RecordSpace(store, "meta", SchemaRecord);
@@ -31,6 +43,22 @@ export async function repairMetadata(folder: string): Promise<{ copy: string }> 
     await store.close();
   }
   return { copy };
+}
+
+/** Lets a daemon use the folder again. Call this once the repaired records are safe to act on. */
+export async function finishRepair(folder: string): Promise<void> {
+  await rm(unfinishedMark(folder), { force: true });
+  await syncPath(dirname(folder));
+}
+
+/** Whether a repair is running, or was interrupted. The records may then look sound although they are outdated. */
+export async function isRepairUnfinished(folder: string): Promise<boolean> {
+  return (await stat(unfinishedMark(folder)).catch(unlessMissing)) !== undefined;
+}
+
+/** The mark is a file beside the database, because it must exist before LevelDB's repair changes anything. */
+function unfinishedMark(folder: string): string {
+  return `${folder}.repair-unfinished`;
 }
 
 async function isReadable(schema: RecordSpace<SchemaRecord>): Promise<boolean> {

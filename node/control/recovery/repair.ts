@@ -6,11 +6,16 @@
  * another host claims it.
  */
 
+import { toType } from "../../../protocol/command-text.ts";
 import { repaired } from "../../../protocol/failover/guard.ts";
 import { NOBODY } from "../../../protocol/recovery.ts";
 import { SpaceReserve } from "../../../storage/files/space-reserve.ts";
 import { LevelMetadata, type Metadata } from "../../../storage/metadata/metadata.ts";
-import { repairMetadata } from "../../../storage/metadata/metadata-repair.ts";
+import {
+  finishRepair,
+  isRepairUnfinished,
+  repairMetadata,
+} from "../../../storage/metadata/metadata-repair.ts";
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
 import { keyFile } from "../../config/data-folder.ts";
 import { hostPaths } from "../../config/host-paths.ts";
@@ -63,6 +68,7 @@ export async function repairHost(
         await beforeDisown?.(record, disks);
         await disown(metadata, record, whose);
       }
+      await finishRepair(folder);
       return { copy, domains: owned.map(({ name }) => name), unreadable };
     } finally {
       await metadata.close();
@@ -70,6 +76,15 @@ export async function repairHost(
   } catch (error) {
     throw nodeErrorOf(error);
   }
+}
+
+/** Throws DATA_FOLDER_CORRUPT until a repair that has begun is finished: the host may still own VMs and votes. */
+export async function refuseUnfinishedRepair(dataDir: string): Promise<void> {
+  if (!(await isRepairUnfinished(hostPaths(dataDir).metadata))) return;
+  const repair = toType`sojourn repair --data-dir ${dataDir}`;
+  throw new NodeError("DATA_FOLDER_CORRUPT", {
+    reason: `the repair of ${dataDir} has not finished, so a VM could run twice. If it was interrupted, run ${repair} again`,
+  });
 }
 
 /**

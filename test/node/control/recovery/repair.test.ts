@@ -6,7 +6,7 @@
 import { mkdtemp, readFile, rm } from "node:fs/promises";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
-import { afterEach, beforeEach, expect, test } from "vitest";
+import { afterEach, beforeEach, expect, onTestFinished, test } from "vitest";
 import { keyFile } from "../../../../node/config/data-folder.ts";
 import { hostPaths } from "../../../../node/config/host-paths.ts";
 import { repairHost } from "../../../../node/control/recovery/repair.ts";
@@ -15,6 +15,7 @@ import { loadOrCreateIdentity } from "../../../../node/transport/identity.ts";
 import { decide, NOBODY, type Testimony } from "../../../../protocol/recovery.ts";
 import { LevelMetadata } from "../../../../storage/metadata/metadata.ts";
 import type { DomainRecord } from "../../../../storage/metadata/records.ts";
+import { Cluster } from "../../../../testnet/harness/cluster.ts";
 import { runSojourn } from "../../cli/run-sojourn.ts";
 
 let dataDir: string;
@@ -90,9 +91,28 @@ test("after `repair` libvirt refuses this host's domains, before any daemon has 
 
 test("`repair` refuses a folder without a host, and one whose daemon runs", async () => {
   await expect(repairHost(join(dataDir, "nothing"))).rejects.toMatchObject({ code: "USAGE" });
-  await metadata(async () => {
+  await metadata(async ({ journal }) => {
     await expect(repairHost(dataDir)).rejects.toMatchObject({ code: "DATA_FOLDER_LOCKED" });
+    await journal.commit({ domain: record("later", {}) });
   });
+  // The refused repair must not have taken the log away to which the daemon writes.
+  expect(await metadata(({ domains }) => domains.get("later"))).toMatchObject({ owner: self });
+});
+
+test("no daemon starts after an interrupted `repair`, until another one has finished", async () => {
+  const cluster = await Cluster.launch({ names: ["alpha"] });
+  onTestFinished(() => cluster.stop());
+  const alpha = cluster.host("alpha");
+  const { host } = await alpha.call("info", {});
+  await alpha.stop();
+  const opened = await LevelMetadata.open({ folder: hostPaths(alpha.dataDir).metadata });
+  await opened.journal.commit({ domain: record("mine", { owner: host, state: "stopped" }) });
+  await opened.close();
+  const failing = (): Promise<void> => Promise.reject(new Error("interrupted"));
+  await expect(repairHost(alpha.dataDir, failing)).rejects.toThrow("interrupted");
+  await expect(alpha.start()).rejects.toThrow(/`sojourn repair .*` again.*DATA_FOLDER_CORRUPT/s);
+  expect(await repairHost(alpha.dataDir)).toMatchObject({ domains: ["name of mine"] });
+  await alpha.start();
 });
 
 const orphan: Testimony = {
