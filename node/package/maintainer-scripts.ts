@@ -37,6 +37,23 @@ const REMOVE_OURS = `remove_ours() {
 }
 `;
 
+/**
+ * Sets `data` to the service's data folder, as `serviceDataFolder` finds it. The program is gone when this runs. The
+ * second `sed` undoes the escapes of the unit file.
+ */
+const FIND_DATA_FOLDER = String.raw`unit=${UNIT_FOLDER}/${DAEMON_UNIT}
+data=$(sed -nE 's/^ExecStart=.* up (.* )?--data-dir[ =]("(([^"\\]|\\.)*)"|([^ "]+)).*/\3\5/p' "$unit" "$unit".d/*.conf 2>/dev/null |
+  tail -n 1 | sed -E 's/%%/%/g; s/[$][$]/$/g; s/\\(.)/\1/g')
+[ -n "$data" ] || data=${PACKAGED_DATA_FOLDER}
+`;
+
+/** A purge removes the units that name another data folder, so a new installation would not find that folder. */
+const TELL_DATA_FOLDER = String.raw`  if [ "$data" != ${PACKAGED_DATA_FOLDER} ]; then
+    word=$(printf '%s\n' "$data" | sed "/[^A-Za-z0-9_./-]/{s/'/'\"'\"'/g; s/.*/'&'/;}")
+    echo "A new installation uses ${PACKAGED_DATA_FOLDER}, which may hold an outdated copy. Before you start its daemon, type:"
+    printf '  sojourn setup --service --data-dir %s\n' "$word"
+  fi`;
+
 const RESTART = `  if ${HAS_SYSTEMD}; then
     systemctl daemon-reload || true
     # The kernel modules of the package's list, which are otherwise loaded at the next boot.
@@ -96,9 +113,10 @@ ${STOP}
 fi
 `),
     postun: script(`${REMOVE_OURS}
+${FIND_DATA_FOLDER}
 if [ "$1" = 0 ]; then
   remove_ours ${limitFiles().join(" ")}
-  if ls ${PACKAGED_DATA_FOLDER}/networks/undo/*.sh >/dev/null 2>&1; then
+  if ls "$data"/networks/undo/*.sh >/dev/null 2>&1; then
     echo 'The bridges and links of the networks stay for the running VMs. A reboot removes them.'
   fi
 fi
@@ -140,10 +158,11 @@ fi
 function afterRemoval(files: readonly string[]): string {
   return `${RESTORE_LINK}
 ${REMOVE_OURS}
+${FIND_DATA_FOLDER}
 if [ "$1" = remove ]; then
   deb-systemd-helper mask ${UNITS} >/dev/null || true
   remove_ours ${limitFiles().join(" ")}
-  if ls ${PACKAGED_DATA_FOLDER}/networks/undo/*.sh >/dev/null 2>&1; then
+  if ls "$data"/networks/undo/*.sh >/dev/null 2>&1; then
     echo 'The bridges and links of the networks stay for the running VMs. "apt purge sojourn" or a reboot removes them.'
   fi
 fi
@@ -152,12 +171,13 @@ if [ "$1" = purge ]; then
   deb-systemd-helper unmask ${UNITS} >/dev/null || true
   remove_ours ${[...files, blockScriptEntry().path, vifScriptEntry().path].join(" ")}
   # Bridges, ties and gateways of the cluster's networks. The daemon wrote these scripts before it made them.
-  for undo in ${PACKAGED_DATA_FOLDER}/networks/undo/*.sh; do
+  for undo in "$data"/networks/undo/*.sh; do
     if [ -f "$undo" ] && sh -e "$undo"; then rm "$undo"; fi
   done
-  if [ -e ${PACKAGED_DATA_FOLDER}/config.json ]; then
-    echo "${PACKAGED_DATA_FOLDER} stays: it has the disks of VMs. Delete it yourself when no VM needs it."
+  if [ -e "$data"/config.json ]; then
+    printf '%s stays: it has the disks of VMs. Delete it yourself when no VM needs it.\\n' "$data"
   fi
+${TELL_DATA_FOLDER}
 fi
 if ${HAS_SYSTEMD}; then systemctl daemon-reload || true; fi
 `;

@@ -4,10 +4,20 @@
  */
 
 import { execFileSync, spawnSync } from "node:child_process";
-import { cpSync, mkdtempSync, readFileSync, rmSync, utimesSync, writeFileSync } from "node:fs";
+import {
+  cpSync,
+  existsSync,
+  mkdirSync,
+  mkdtempSync,
+  readFileSync,
+  rmSync,
+  utimesSync,
+  writeFileSync,
+} from "node:fs";
 import { tmpdir } from "node:os";
-import { join } from "node:path";
+import { dirname, join } from "node:path";
 import { expect, onTestFinished, test } from "vitest";
+import { unitEntries } from "../../node/cli/setup/systemd.ts";
 import { ALLOW_ALL_WRITES } from "../../node/hypervisors/read-only-volumes.ts";
 import { buildVersion } from "../../node/package/build-version.ts";
 import { hostFiles } from "../../node/package/host-files.ts";
@@ -52,6 +62,35 @@ test("the removal makes copies on logical volumes writable, with the command of 
   for (const text of [maintainerScripts([]).prerm, rpmScripts(hostFiles()).preun, notes])
     expect(text).toContain(ALLOW_ALL_WRITES);
 });
+
+test.each(["srv/new", 'srv/50% of $it\'s "new"', "var/lib/sojourn"])(
+  "a purge undoes the networks of the service's data folder %s, and names that folder",
+  (name) => {
+    const root = mkdtempSync(join(tmpdir(), "sojourn-purge-"));
+    onTestFinished(() => rmSync(root, { recursive: true }));
+    const write = (path: string, text: string): void => {
+      mkdirSync(dirname(join(root, path)), { recursive: true });
+      writeFileSync(join(root, path), text, { mode: 0o755 });
+    };
+    const dataDir = join(root, name);
+    const isPackaged = name === "var/lib/sojourn";
+    for (const entry of isPackaged ? [] : unitEntries({ program: ["/usr/bin/sojourn"], dataDir }))
+      if (entry.kind === "file") write(entry.path, entry.text);
+    write(`${name}/config.json`, "{}");
+    write(`${name}/networks/undo/office.sh`, "echo office is undone");
+    write("bin/deb-systemd-helper", "#!/bin/sh\n");
+    // The script gets the test's folder as its root, where no systemd runs.
+    const { postrm } = maintainerScripts(hostFiles().formerPaths);
+    const script = postrm.replaceAll(/\/(?:etc|var|run)\//g, `${root}$&`);
+    const env = { PATH: `${root}/bin:${process.env.PATH}` };
+    const sh = (...args: string[]): string => execFileSync("sh", ["-c", ...args], { env, encoding: "utf8" });
+    const said = sh(script, "postrm", "purge");
+    expect(said).toContain(`office is undone\n${dataDir} stays`);
+    const [, word] = /sojourn setup --service --data-dir (.*)/.exec(said) ?? [];
+    expect(word && sh(`printf %s ${word}`)).toBe(isPackaged ? undefined : dataDir);
+    expect(existsSync(join(root, "etc/systemd/system/sojourn.service"))).toBe(false);
+  },
+);
 
 const hasDpkg = isInstalled("dpkg");
 
