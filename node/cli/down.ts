@@ -29,6 +29,8 @@ type DownReport = {
   waiting: readonly string[];
   /** The running VMs with automatic failover: their leases expire without the daemon. Absent if there are none. */
   leased?: readonly string[];
+  /** The VMs that were handed over to another host, which still needs this daemon. Absent if there are none. */
+  handedOver?: readonly string[];
 };
 
 export function addDown(program: Command): void {
@@ -51,6 +53,9 @@ async function down(options: DownOptions): Promise<void> {
   for (const address of addresses) reports.push(await withClient(at(address), reportOf));
   const needing = reports.flatMap(({ waiting }) => waiting);
   if (options.ifUnneeded && needing.length > 0) throw new NodeError("DAEMON_NEEDED", { domains: needing });
+  const domains = reports.flatMap(({ handedOver = [] }) => handedOver);
+  if (options.ifUnneeded && domains.length > 0)
+    throw new NodeError("DAEMON_NEEDED", { domains, isHandedOver: true });
   const [domain] = reports.flatMap(({ leased = [] }) => leased);
   if (options.ifUnneeded && domain !== undefined) {
     const remedy = `${toType`sojourn migrate ${domain} HOST`} moves the VM away first`;
@@ -111,7 +116,21 @@ async function reportOf(client: ControlClient): Promise<DownReport> {
   const leased = rows
     .filter(({ name, restart }) => restart && running.includes(name))
     .map(({ name }) => name);
-  return { host, hostName, pid, running, waiting, ...(leased.length > 0 && { leased }) };
+  const handedOver = rows.filter((row) => isHandedOver(row, hostName)).map(({ name }) => name);
+  return {
+    host,
+    hostName,
+    pid,
+    running,
+    waiting,
+    ...(leased.length > 0 && { leased }),
+    ...(handedOver.length > 0 && { handedOver }),
+  };
+}
+
+/** Whether the VM migrates from this host, and its destination still waits for the handover or for blocks. */
+function isHandedOver({ migration }: DomainRow, hostName: string): boolean {
+  return migration?.fromName === hostName && ["handing-over", "post-copy"].includes(migration.phase);
 }
 
 /** Whether the VM's disks are served by the daemon. If not, its hypervisor has opened them itself. */
@@ -154,8 +173,12 @@ function exists(pid: number): boolean {
   }
 }
 
-function toText({ hostName, running, waiting, leased }: DownReport): string {
-  const ended = `the daemon of ${hostName} has ended\n`;
+function toText({ hostName, running, waiting, leased, handedOver }: DownReport): string {
+  const unfinished =
+    handedOver === undefined
+      ? ""
+      : `the migration of ${handedOver.join(", ")} has not finished: the guest may hang until this daemon runs again\n`;
+  const ended = `the daemon of ${hostName} has ended\n${unfinished}`;
   if (running.length === 0) return ended;
   const waits =
     waiting.length === 0 ? "" : `; disk I/O of ${waiting.join(", ")} waits until the daemon runs again`;

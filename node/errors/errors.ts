@@ -78,12 +78,17 @@ const WORDS = {
     ({ reason }) => `the test for SELinux has failed, so the setup for libvirt was undone: ${reason}`,
     ({ remedy }) => remedy,
   ),
-  DAEMON_NEEDED: entry<{ domains: readonly string[] }>(
+  DAEMON_NEEDED: entry<{ domains: readonly string[]; isHandedOver?: boolean }>(
     1,
     "The daemon serves the disks of running VMs, whose I/O would wait without it.",
-    ({ domains }) => `the disks of ${domains.join(", ")} are served by the daemon; nothing was changed`,
-    ({ domains }) =>
-      `move ${domains.length === 1 ? "it" : "them"} away with \`sojourn drain --to HOST\`, or stop ${domains.length === 1 ? "it" : "them"} with \`sojourn drain\``,
+    ({ domains, isHandedOver }) =>
+      isHandedOver === true
+        ? `the migration of ${domains.join(", ")} has not finished, and the destination still needs this daemon; nothing was changed`
+        : `the disks of ${domains.join(", ")} are served by the daemon; nothing was changed`,
+    ({ domains, isHandedOver }) =>
+      isHandedOver === true
+        ? "keep both hosts up until the migration has finished; if the destination is lost for good, `sojourn down` ends this daemon anyway"
+        : `move ${domains.length === 1 ? "it" : "them"} away with \`sojourn drain --to HOST\`, or stop ${domains.length === 1 ? "it" : "them"} with \`sojourn drain\``,
   ),
   FAULTS_DISABLED: entry<{ spec: string }>(
     2,

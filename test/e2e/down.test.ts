@@ -35,6 +35,26 @@ test("`sojourn down` ends the daemon but not its domains, and the next daemon ta
   }
 });
 
+test("`down --if-unneeded` and `leave` refuse while a VM that has moved away still needs blocks", async () => {
+  const migration = { stallTimeoutMs: 2000, remainingBlocksToFreeze: 1024 };
+  const cluster = await Cluster.start({ names: ["alpha", "beta"], config: { migration } });
+  onTestFinished(() => cluster.stop());
+  const alpha = cluster.host("alpha");
+  await createDomain(alpha, "web", { isBusy: true });
+  await cluster.host("beta").call("arm-fault", { point: "destination-postcopy", action: "kill" });
+  expect(await sojourn(alpha, "migrate", "web", "beta")).toMatchObject({ code: 3 });
+  for (const command of [["down", "--if-unneeded"], ["leave"]]) {
+    expect(await refusal(alpha, command, "DAEMON_NEEDED")).toMatchObject({
+      message: expect.stringContaining("web"),
+      remedy: expect.stringContaining("`sojourn down`"),
+    });
+  }
+  expect(await sojourn(alpha, "down")).toMatchObject({
+    code: 0,
+    stdout: expect.stringContaining("the migration of web has not finished"),
+  });
+});
+
 test("`down --if-unneeded` says how to move a VM away that needs a lease", async () => {
   await using daemon = await startTestDaemon({
     info: () => ({ host: "A", hostName: "alpha" }) as HostInfo,

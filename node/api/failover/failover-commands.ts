@@ -50,7 +50,7 @@ export async function refuseLeaseless(
 
 /**
  * Throws DOMAIN_GUARDED if a guest here needs a lease: once the daemon has left, the lease expires and the fencing
- * process ends the guest.
+ * process ends the guest. Throws DAEMON_NEEDED if a VM was handed over, and its destination still needs this daemon.
  */
 export async function refuseLeaving({ failover, metadata, self }: ApiDeps): Promise<void> {
   for (const id of failover.domains) {
@@ -63,6 +63,11 @@ export async function refuseLeaving({ failover, metadata, self }: ApiDeps): Prom
       remedy,
     });
   }
+  const domains: string[] = [];
+  for (const { role, domain, record } of await metadata.journal.list())
+    if (role === "source" && record.phase === "handed-over")
+      domains.push((await metadata.domains.get(domain))?.name ?? domain);
+  if (domains.length > 0) throw new NodeError("DAEMON_NEEDED", { domains, isHandedOver: true });
 }
 
 /** Throws DOMAIN_GUARDED if a VM would have no majority of living voters without all of these hosts. */
