@@ -46,11 +46,11 @@ export const BACKUP_ERRORS = {
     ({ reason }) => `the restore failed: ${reason}; no disk was changed`,
     () => "remove the cause, and run the same command again",
   ),
-  RESTORE_UNFINISHED: entry<{ domain: string; reason: string }>(
+  RESTORE_UNFINISHED: entry<{ domain: string; reason: string; remedy?: string }>(
     1,
-    "The VM has its restored disks, but libvirt may still have its former definition and saved memory.",
+    "The VM has its restored disks, but one is not mounted, or libvirt may still have its former definition and saved memory.",
     ({ domain, reason }) => `${domain} has its restored disks, but its restore is not finished: ${reason}`,
-    ({ domain }) =>
-      `when \`virsh list\` works, ${toType`sojourn start ${domain}`} finishes it and boots the VM`,
+    ({ domain, remedy }) =>
+      remedy ?? `when \`virsh list\` works, ${toType`sojourn start ${domain}`} finishes it and boots the VM`,
   ),
 } as const;

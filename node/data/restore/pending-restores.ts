@@ -7,13 +7,14 @@
  */
 
 import { statSync } from "node:fs";
-import { chmod, chown, mkdir, readFile, rename, rm } from "node:fs/promises";
+import { chmod, chown, mkdir, readFile, rename, rm, stat } from "node:fs/promises";
 import { basename, join } from "node:path";
 import { z } from "zod";
+import { toType } from "../../../protocol/command-text.ts";
 import { messageOf } from "../../../protocol/errors.ts";
 import { zeroParts } from "../../../storage/blocks/zero-parts.ts";
 import { syncDirectoryOf } from "../../../storage/files/byte-file.ts";
-import { isPresent, namesIn } from "../../../storage/files/missing.ts";
+import { isPresent, namesIn, unlessMissing } from "../../../storage/files/missing.ts";
 import { sizeOfPath } from "../../../storage/files/path-size.ts";
 import type { WritableFile } from "../../../storage/files/writable-file.ts";
 import type { DomainRecord, VbdRecord } from "../../../storage/metadata/records.ts";
@@ -101,8 +102,8 @@ export class PendingRestores {
 
   /**
    * Finishes the restore if it was committed, and else deletes its files. Returns notes for the user. Throws
-   * RESTORE_UNFINISHED if the VM's manager, such as libvirt, may still have the VM's former state. The restore then
-   * stays noted, and `sojourn start` settles it again.
+   * RESTORE_UNFINISHED if the VM's manager, such as libvirt, may still have the VM's former state, or if a
+   * restored disk is missing. The restore then stays noted, and `sojourn start` settles it again.
    */
   async settle(pending: PendingRestore): Promise<string[]> {
     const { metadata, domains, self } = this.#deps;
@@ -116,11 +117,16 @@ export class PendingRestores {
     if (!isCommitted) await this.#undo(pending, { record, vbds });
     else if (record?.owner === self && record.state === "stopped") {
       const isManaged = domains.hypervisor(record.hypervisor).manager !== undefined;
-      if (isManaged) domains.unfinishedRestores.set(domain, { stamp, settle: () => this.settle(pending) });
+      domains.unfinishedRestores.set(domain, { stamp, settle: () => this.settle(pending) });
       try {
         if (await this.#staysOff(pending, record)) notes = await this.#finish(pending, record);
       } catch (cause) {
-        if (!isManaged) throw cause;
+        if (cause instanceof NodeError && cause.code === "RESTORE_UNFINISHED") throw cause;
+        if (!isManaged) {
+          // The VM may start: its records name the restored disks.
+          domains.unfinishedRestores.delete(domain);
+          throw cause;
+        }
         throw new NodeError(
           "RESTORE_UNFINISHED",
           { domain: record.name, reason: messageOf(cause) },
@@ -188,8 +194,13 @@ export class PendingRestores {
         notes.push(`the replaced disk stays in ${from}: ${messageOf(error)}`),
       );
     }
+    const missing: string[] = [];
     for (const vbd of await domains.vbds.vbdsOf(committed)) {
       const move = moves.find(({ name }) => name === vbd.name)!;
+      if (await isOutOfReach(vbd, move)) {
+        missing.push(move.staged);
+        continue;
+      }
       const former = renames.find(({ from }) => from === move.place)?.to;
       await this.#move(vbd, move, former).catch((error: unknown) =>
         notes.push(
@@ -197,6 +208,7 @@ export class PendingRestores {
         ),
       );
     }
+    if (missing.length > 0) refuseMissing(committed.name, missing);
     const record = await domains.fitIfPossible(committed);
     const vbds = await Promise.all((await domains.vbds.vbdsOf(record)).map(identified));
     const hypervisor = domains.hypervisor(record.hypervisor);
@@ -221,7 +233,8 @@ export class PendingRestores {
     former: string | undefined,
   ): Promise<void> {
     const { gate } = this.#deps.domains.vbds;
-    if (vbd.path === staged && isPresent(staged)) {
+    // An earlier version may have stored the final path while the disk's folder was not mounted.
+    if (isPresent(staged) && (vbd.path === staged || (!isFixed && vbd.path === path))) {
       if (isFixed)
         await gate.writing({ ...vbd, path: place }, (held) => copyInto(held, staged), { source: staged });
       else if (isPresent(place)) throw new Error("another file already has this path");
@@ -238,12 +251,30 @@ export class PendingRestores {
       if (!isFixed) await renameDurably(place, staged);
       throw error;
     }
-    await rm(staged, { force: true });
+    if (isFixed && (await exists(place))) await rm(staged, { force: true });
   }
 
   #fileOf({ domain, stamp }: PendingRestore): string {
     return join(this.#folder, `${domain}-${stamp}.json`);
   }
+}
+
+/** True if the restored data is in neither of its files, as when their folder is not mounted. */
+async function isOutOfReach(vbd: VbdRecord, { staged, place, isFixed }: Move): Promise<boolean> {
+  // A fixed place may still have the old data: `staged` is deleted only after the record has the final path.
+  return vbd.path === staged && !(await exists(staged)) && (isFixed || !(await exists(place)));
+}
+
+async function exists(path: string): Promise<boolean> {
+  return (await stat(path).catch(unlessMissing)) !== undefined;
+}
+
+function refuseMissing(domain: string, files: readonly string[]): never {
+  throw new NodeError("RESTORE_UNFINISHED", {
+    domain,
+    reason: `this host cannot find ${files.join(", ")}`,
+    remedy: `mount that file system, and ${toType`sojourn start ${domain}`} finishes the restore; if it is lost, restore ${domain} again`,
+  });
 }
 
 async function renameDurably(from: string, to: string): Promise<void> {

@@ -99,14 +99,21 @@ test("the VM has its restored disk although the disk's new name cannot be stored
   expect(readFileSync(await rootPath())[0]).toBe(1);
 });
 
-test("a restore that is finished only after a purge leaves the restored disk in its place", async () => {
-  await changeAfterPoint();
-  const { metadata, parts } = hosts.alpha;
+/** Moves the root disk out of the data folder, and returns its new path. */
+async function moveRootToImages(): Promise<string> {
+  const { metadata } = hosts.alpha;
   const path = join(hosts.folder, "images", "root.raw");
   mkdirSync(join(hosts.folder, "images"));
   await hosts.alpha.domains.vbds.close(ID);
   renameSync(await rootPath(), path);
   await metadata.journal.commit({ vbds: [{ ...(await metadata.vbds.get(ID, "root"))!, path }] });
+  return path;
+}
+
+test("a restore that is finished only after a purge leaves the restored disk in its place", async () => {
+  await changeAfterPoint();
+  const { parts } = hosts.alpha;
+  const path = await moveRootToImages();
   // The first two writes store the names of the two disks.
   failJournal(3);
   await restore("3.1");
@@ -114,6 +121,41 @@ test("a restore that is finished only after a purge leaves the restored disk in 
   await new PendingRestores(parts).settleAll();
   expect(await rootPath()).toBe(path);
   expect(existsSync(path) && readFileSync(path)[0]).toBe(1);
+});
+
+/** Commits a restore, and takes the root disk's folder away before the files are moved, as a reboot may. */
+async function restoreUnmounted(): Promise<{ path: string; mount(): void }> {
+  await changeAfterPoint();
+  const path = await moveRootToImages();
+  const [images, away] = [join(hosts.folder, "images"), join(hosts.folder, "unmounted")];
+  hosts.alpha.steps.on = (step) => {
+    if (step === "restore-committed" && !existsSync(away)) renameSync(images, away);
+    return undefined;
+  };
+  await expect(restore("3.1")).rejects.toMatchObject({ code: "RESTORE_UNFINISHED" });
+  await restores.end("run");
+  await new PendingRestores(hosts.alpha.parts).settleAll();
+  await expect(hosts.alpha.domains.start(ID)).rejects.toMatchObject({
+    code: "RESTORE_UNFINISHED",
+    message: expect.stringContaining(`${path}.restore-`),
+  });
+  return { path, mount: () => renameSync(away, images) };
+}
+
+test("a restore stays unfinished while a disk's folder is not mounted", async () => {
+  const { path, mount } = await restoreUnmounted();
+  mount();
+  await hosts.alpha.domains.unfinishedRestores.get(ID)!.settle();
+  expect([await rootPath(), readFileSync(path)[0]]).toEqual([path, 1]);
+  expect(hosts.alpha.domains.unfinishedRestores.size).toBe(0);
+});
+
+test("another restore replaces an unfinished one whose disk is gone for good", async () => {
+  await restoreUnmounted();
+  await restore("3.1");
+  expect(hosts.alpha.domains.unfinishedRestores.size).toBe(0);
+  await new PendingRestores(hosts.alpha.parts).settleAll();
+  expect(readFileSync(await rootPath())[0]).toBe(1);
 });
 
 test("a device behind a link in the VM's folder is written to, not replaced by a file", async () => {
