@@ -11,6 +11,7 @@ import { type CloseLater, closing } from "../system/closing.ts";
 import { formatSize } from "../system/sizes.ts";
 import { bandwidth } from "./arguments.ts";
 import { type ApiOptions, addApiCommand, printResult, withClient } from "./command.ts";
+import { tellingWhatGoesOn } from "./interrupted.ts";
 import { printable, UsageError } from "./output.ts";
 import { ProgressLine } from "./progress-line.ts";
 import { isTerminal, isYes } from "./question.ts";
@@ -103,7 +104,13 @@ async function restore(client: ControlClient, { params, options, later }: Restor
     ? canAsk && (await isYes(`${plan.isNew ? "Restore" : "Overwrite"} ${printable(plan.name)}?`))
     : !options.dryRun;
   await client.call("confirm-restore", { id: params.id, isConfirmed });
-  const result = await done
+  const result = await (isConfirmed
+    ? tellingWhatGoesOn(
+        () => interruptedText(plan),
+        () => done,
+      )
+    : done
+  )
     .finally(() => line.end())
     .catch(async (error: unknown) => {
       await folder?.refuseDamaged();
@@ -119,6 +126,10 @@ async function restore(client: ControlClient, { params, options, later }: Restor
     reason: "you did not confirm it",
     remedy: "nothing was changed",
   });
+}
+
+function interruptedText({ name }: Restored): string {
+  return `if the data was still being copied, nothing was changed; otherwise the daemon goes on with the restore, which leaves ${name} off: ${toType`sojourn show ${name}`} shows its state`;
 }
 
 function planText({ name, point, takenAt, from, isNew, losses, notes }: Restored): string {

@@ -2,6 +2,7 @@
 
 import { execFileSync } from "node:child_process";
 import { randomBytes } from "node:crypto";
+import { once } from "node:events";
 import {
   chmodSync,
   closeSync,
@@ -19,12 +20,14 @@ import {
   writeSync,
 } from "node:fs";
 import { dirname, join } from "node:path";
+import { text } from "node:stream/consumers";
 import { afterAll, beforeAll, expect, test } from "vitest";
 import type { LastBackup, Restored } from "../../node/contract/api.ts";
 import { THREAD_BYTES_MIN } from "../../storage/blocks/hashing.ts";
 import { Cluster, type ClusterHost } from "../../testnet/harness/cluster.ts";
 import { isInstalled } from "../../testnet/harness/is-installed.ts";
 import { until } from "../../testnet/harness/waiting.ts";
+import { spawnSojourn } from "../node/cli/run-sojourn.ts";
 import { QEMU_EXECUTABLE, SECTOR_GUEST_MEMORY_BYTES } from "../node/hypervisors/qemu/sector-guest.ts";
 import { lackFor } from "../small-disk.ts";
 import { createDomain, expectUnharmed, refusal, sha256, sojourn, sojournJson, vbdPath } from "./hosts.ts";
@@ -270,6 +273,23 @@ test("a lost disk file and a lost VM are restored; wrong folders change nothing"
   await alpha.call("destroy", { domain: "wiki" });
 });
 
+test("a backup does not overwrite a VM that only has its former name, or is named like its id", async () => {
+  const folder = inFolder("of-blog");
+  await createOff("blog", { root: newDisk("blog") });
+  await sojournJson(alpha, "backup", "blog", "--to", folder);
+  const { domain } = await restore(alpha, "blog", "--from", folder);
+  await sojournJson(alpha, "set", "blog", "--name", "journal");
+  for (const name of ["blog", domain!.slice(0, 8)]) {
+    await createOff(name, { root: newDisk(`other-${name}`) });
+    const { code, stderr } = await sojourn(alpha, "restore", name, "--from", folder, "--dry-run");
+    const says = name === "blog" ? "sojourn restore journal" : "the backup is of another VM";
+    expect.soft([code, stderr]).toEqual([1, expect.stringContaining(says)]);
+    expect.soft(await alpha.call("left-over", { domain: name })).toEqual([]);
+  }
+  await alpha.call("purge", { domain: "journal", onlyCopy: true });
+  expect(await restore(alpha, "blog", "--from", folder)).toMatchObject({ isDone: true, isNew: false });
+});
+
 test("the VM's host reports the backups that another host has made, also a failed one", async () => {
   const folder = inFolder("of-shop");
   await createOff("shop", { root: newDisk("shop") });
@@ -331,6 +351,32 @@ test("a crash leaves all disks as they were, or all restored", async () => {
     expect(await vbdPath(alpha, "two")).toMatch(/two-(?:root|data)$/);
   }
   await cluster.formed();
+});
+
+test.skipIf(!CAN_RUN_QEMU)("Ctrl-C while the guest shuts down does not end the restore", async () => {
+  const [domain, folder] = ["slow", inFolder("of-slow")];
+  // The guest finds nothing to boot, and ignores its power button.
+  const vbds = [{ name: "root", sizeBytes: 8 * MIB }];
+  await alpha.call("create", { name: domain, hypervisor: "qemu", memoryBytes: 64 * MIB, config: "{}", vbds });
+  await sojournJson(alpha, "backup", domain, "--to", folder);
+  const { guest } = await alpha.call("show", { domain });
+  const command = spawnSojourn(["restore", domain, "--from", folder, "--yes"], {
+    socketPath: alpha.socketPath,
+  });
+  const said = text(command.stderr);
+  await until("the shutdown has begun", async () => {
+    const { code } = await alpha.call("plan", { domain }).catch((error) => error);
+    return code === "DOMAIN_STOPPING" || undefined;
+  });
+  command.kill("SIGINT");
+  expect.soft(await once(command, "exit")).toEqual([130, null]);
+  expect.soft(await said).toContain("the daemon goes on with the restore");
+  process.kill(guest?.pid as number, "SIGTERM");
+  await until("the VM is restored", async () => (await alpha.call("left-over", { domain }))[0]);
+  await until(
+    "the disk is in its place",
+    async () => (await vbdPath(alpha, domain)).endsWith(".raw") || undefined,
+  );
 });
 
 test.skipIf(lackFor("ext4") !== undefined)(

@@ -24,6 +24,8 @@ type Run = {
   /** Resolves with the user's answer to the plan. */
   answer: Promise<boolean>;
   pointsOf(domain: string): Promise<Api["points"]["result"]>;
+  /** Lets the restore go on if the client disconnects. */
+  detach(): void;
 };
 
 const PROGRESS_EVERY_MS = 500;
@@ -43,10 +45,14 @@ export function restoreHandlers(
       waiting.set(id, resolve);
       const pointsOf = async (domain: string) => points({ domain }, { ...call, emit: () => undefined });
       const end = (): Promise<void> => restores.end(id);
+      let isDetached = false;
+      const detach = (): void => {
+        isDetached = true;
+      };
       try {
         return await endingWith(call.signal, {
-          end,
-          work: () => restore(deps, { params, call, restores, answer, pointsOf }),
+          end: async () => (isDetached ? undefined : end()),
+          work: () => restore(deps, { params, call, restores, answer, pointsOf, detach }),
         });
       } finally {
         waiting.delete(id);
@@ -94,6 +100,8 @@ async function restore(deps: ApiDeps, run: Run): Promise<Restored> {
 
   await fetch(run);
   call.signal.throwIfAborted();
+  // A shutdown cannot be taken back, so giving up from here on would leave the VM off and not restored.
+  run.detach();
   const stopped =
     domain === undefined ? [] : await stop(deps, { domain, name, force: params.force === true });
   if ("name" in target && target.isSuccessor) await makeWayFor(deps, name, state);

@@ -25,7 +25,8 @@ export async function targetOf(
   await deps.recovery.knowPlacements();
   const known = await knownVms(deps);
   const relatives = known.filter(({ id }) => isSameLineage(id, state.domain));
-  const called = relatives.filter(({ id, name }) => name === query || id.startsWith(query));
+  const isName = known.some(({ name }) => name === query);
+  const called = relatives.filter(({ id, name }) => (isName ? name === query : id.startsWith(query)));
   const meant = [...called, ...known.filter(({ id, name }) => name === query || id === query)];
   const isOfBackup =
     called.length > 0 ||
@@ -35,7 +36,7 @@ export async function targetOf(
   if (!isOfBackup) refuseOther(query, state);
   const owned = meant.filter(({ host }) => host !== undefined);
   if (as === undefined && owned.length > 0)
-    return existingVm(deps, owned.find(({ host }) => host === deps.self) ?? owned[0]!, state);
+    return existingVm(deps, owned.find(({ host }) => host === deps.self) ?? owned[0]!, { state, relatives });
   if (!isPlainName(name)) refuseOther(query, state);
 
   const namesakes = known.filter((vm) => vm.name === name);
@@ -97,7 +98,7 @@ async function knownVms({ metadata, placements, membership, self }: ApiDeps): Pr
 async function existingVm(
   deps: ApiDeps,
   { id, name, host }: KnownVm,
-  state: RestoredState,
+  { state, relatives }: { state: RestoredState; relatives: readonly KnownVm[] },
 ): Promise<ChosenTarget> {
   if (host !== deps.self && deps.membership.statusOf(host!) !== "alive") {
     refuseExcluded(deps, name);
@@ -106,6 +107,14 @@ async function existingVm(
   const target = { domain: await domainHere(deps, id) };
   if (isSameLineage(id, state.domain)) return { target, name, doubts: [] };
   if (name !== state.name) refuseOther(name, state);
+  // This VM would get the MAC addresses of the original, which may run too.
+  const original = relatives.find((vm) => vm.host !== undefined);
+  if (original !== undefined)
+    throw new NodeError("RESTORE_REFUSED", {
+      domain: name,
+      reason: `the backup is of another VM, which is now ${original.name} on ${hostNameOf(deps, original.host!)}`,
+      remedy: `${toType`sojourn restore ${original.name === name ? original.id : original.name} --from FOLDER`} restores that VM; --as NAME makes a new VM of the backup`,
+    });
   return { target, name, doubts: [`the backup is of another VM that was called ${name}, ${state.domain}`] };
 }
 

@@ -20,7 +20,9 @@ export async function leftOver(deps: Deps, query?: string): Promise<LeftOver[]> 
   }
   if (query === undefined) return rows;
   const named = rows.filter(({ domain, name }) => domain === query || name === query);
-  const found = named.length > 0 ? named : rows.filter(({ domain }) => domain.startsWith(query));
+  // A VM's name is not the beginning of another VM's id, even if that VM has no left-over files.
+  const isName = named.length > 0 || (await metadata.domains.list()).some(({ name }) => name === query);
+  const found = isName ? named : rows.filter(({ domain }) => domain.startsWith(query));
   const ids = [...new Set(found.map(({ domain }) => domain))];
   if (ids.length > 1) throw new NodeError("DOMAIN_AMBIGUOUS", { query, matches: ids });
   // If the VM exists and has no left-over files, return an empty list, not an error.
