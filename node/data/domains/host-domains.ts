@@ -7,6 +7,7 @@
 import { randomUUID } from "node:crypto";
 import { existsSync, rmSync } from "node:fs";
 import type { BlockBitmap } from "../../../protocol/block-bitmap.ts";
+import { toType } from "../../../protocol/command-text.ts";
 import { messageOf } from "../../../protocol/errors.ts";
 import { diskLayersOf, withLayers } from "../../../protocol/layers.ts";
 import type { DomainDescription } from "../../../protocol/messages.ts";
@@ -126,9 +127,15 @@ export class HostDomains {
     return record;
   }
 
-  /** Throws RESTORE_UNFINISHED if libvirt's definition or saved memory of the VM may not match the restored disks. */
+  /** Throws RESTORE_UNFINISHED if a restored disk is missing, or libvirt may still have the VM's former state. */
   refuseHalfRestored({ id, name, hypervisor }: DomainRecord): void {
     if (!this.unfinishedRestores.has(id)) return;
+    if (this.hypervisor(hypervisor).manager === undefined)
+      throw new NodeError("RESTORE_UNFINISHED", {
+        domain: name,
+        reason: "a restored disk was not found",
+        remedy: `${toType`sojourn start ${name}`} finishes it and boots the VM, or names the missing file`,
+      });
     const reason = `${hypervisor} has not accepted its definition`;
     throw new NodeError("RESTORE_UNFINISHED", { domain: name, reason });
   }
