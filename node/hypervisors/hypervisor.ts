@@ -229,6 +229,11 @@ export type RestingDomains = {
   namesakeOf(config: string): Promise<string | undefined>;
   /** Undoes `leaves`: the VM remains here after all. */
   stays(spec: DomainSpec): Promise<void>;
+  /**
+   * Call this when another host's data has replaced the disks that the VM left here. The other program forgets the
+   * definition and the saved memory that belonged to the old data.
+   */
+  forgetStay(spec: DomainSpec): Promise<void>;
   /** Gives the other program the VM's definition, because this host owns the VM now. Idempotent. */
   arrives(spec: DomainSpec): Promise<void>;
 };
@@ -361,10 +366,15 @@ export interface Manager {
   /** Called when all blocks of a received VM are on disk. Until then, the manager must not start the VM. */
   hasAllBlocks(domain: Pick<DomainSpec, "id" | "config">): Promise<void>;
   /**
-   * Removes the remains of a purged VM, which is off, but none of its disks. `hasTwin`: another local VM has the same
-   * UUID, so everything stored under that UUID is kept.
+   * True if the manager's VM with this UUID uses none of a copy's files, as after a user has defined it by hand. False
+   * if the manager does not answer.
    */
-  forget(id: string, options: { hasTwin: boolean }): Promise<void>;
+  isReplaced(config: string, files: readonly { path: string }[]): Promise<boolean>;
+  /**
+   * Removes the remains of a purged VM, which is off, but none of its disks. `hasTwin`: another local VM has the same
+   * UUID, so everything stored under that UUID is kept. `isReplaced`: the firmware state is kept.
+   */
+  forget(id: string, options: { hasTwin: boolean; isReplaced: boolean }): Promise<void>;
   /** Tells the manager that these files were deleted. Never rejects. */
   filesChanged(files: readonly { path: string }[]): Promise<void>;
 }

@@ -35,7 +35,7 @@ import { DrainNotes } from "./guests/drain-notes.ts";
 import { refuseHalfImported, settleLiveImports } from "./guests/live-imports.ts";
 import { fitToGuest } from "./guests/present-guest.ts";
 import { StartUpChecks } from "./guests/start-up-checks.ts";
-import { twinsOf } from "./guests/twins.ts";
+import { isReplacedByHand, twinsOf } from "./guests/twins.ts";
 import { HostLocks } from "./host-locks.ts";
 import { Jobs } from "./jobs.ts";
 import { HostLayers, type HostLayersDeps, layersIn } from "./layers/host-layers.ts";
@@ -546,8 +546,10 @@ export class HostDomains {
     // A copy may share its guest, definition and firmware state with another VM (see twins.ts). Keep those.
     const twins = record.owner === self ? [] : await twinsOf(metadata, hypervisor, record);
     const hasTwin = twins.length > 0;
-    if (!twins.some(({ owner }) => owner === self)) await refuseUnlessOff(hypervisor, record);
-    if (!hasTwin) await hypervisor.destroy(record.id);
+    const isReplaced =
+      record.owner !== self && !hasTwin && (await isReplacedByHand(metadata, hypervisor, record));
+    if (!isReplaced && !twins.some(({ owner }) => owner === self)) await refuseUnlessOff(hypervisor, record);
+    if (!hasTwin && !isReplaced) await hypervisor.destroy(record.id);
     await this.vbds.close(record.id);
     await this.#drained.remove(record.id);
     const files = await metadata.vbds.list(record.id);
@@ -555,7 +557,7 @@ export class HostDomains {
     // Claim all layers that the VM's settings name. Some claims may be missing, as after a move of the data folder.
     await this.layers.claim(record.id, await this.layers.neededBy(record));
     await this.vbds.sums.endFilling([record.id]);
-    await hypervisor.manager?.forget(record.id, { hasTwin });
+    await hypervisor.manager?.forget(record.id, { hasTwin, isReplaced });
     const left = await removeDomain({ ...this.#deps, domains: this }, record.id, spared);
     await this.layers.forget(record.id);
     await hypervisor.manager?.filesChanged(files);

@@ -4,6 +4,7 @@ import { messageOf } from "../../../protocol/errors.ts";
 import type { Log } from "../../system/log.ts";
 import type { DomainSpec } from "../hypervisor.ts";
 import { parseLibvirtConfig } from "./config.ts";
+import { disksOf } from "./disks.ts";
 import { withPaths } from "./domain-xml.ts";
 import type { EarlierStays } from "./earlier-stays.ts";
 import { firmwareOf, withNvram } from "./firmware.ts";
@@ -47,13 +48,32 @@ export class Definitions {
 
   /**
    * Throws HYPERVISOR_BAD_SPEC if libvirt has another VM with this one's UUID. Call this before anything is changed.
-   * A host with a new key still has the VM's definition on `oldDisks`; that goes if the VM arrives in other files.
+   * A host with a new key still has the VM's definition on `oldDisks`; that goes, with its saved memory.
    */
   async makeWay({ config, vbds }: DomainSpec, oldDisks: readonly string[] = []): Promise<void> {
     const { uuid } = parseLibvirtConfig(config);
     const disks = vbds.map(({ path = "" }) => path);
     await refuseOtherDefinition(this.#libvirt, uuid, [...disks, ...oldDisks]);
-    if (oldDisks.length > 0 && !oldDisks.some((path) => disks.includes(path))) await this.take(uuid);
+    if (oldDisks.length > 0) await this.take(uuid);
+  }
+
+  /** True if libvirt has a VM with this UUID that uses none of `disks`, neither now nor at its next start. */
+  async isOther(uuid: string, disks: readonly string[]): Promise<boolean> {
+    for (const isInactive of [true, false]) {
+      const xml = await unlessRefused(this.#libvirt.xml(uuid, { isInactive }), "noDomain");
+      if (xml === undefined) return false;
+      const paths = disksOf(parseXml(xml)).map(({ path }) => path);
+      const isDiskless = disks.length === 0 && paths.length === 0;
+      if (isDiskless || paths.some((path) => disks.includes(path))) return false;
+    }
+    return true;
+  }
+
+  /** Removes what libvirt has from the VM's last stay on `oldDisks`, and lets the next firmware state be written. */
+  async forgetStay(uuid: string, oldDisks: readonly string[]): Promise<void> {
+    if (await this.isOther(uuid, oldDisks)) return;
+    await this.take(uuid);
+    await this.#states.forgetWritten(uuid);
   }
 
   async namesakeOf(config: string): Promise<string | undefined> {

@@ -94,6 +94,15 @@ export class FirmwareStates {
   }
 
   /**
+   * Lets `write` store a state again that it has stored before. Call this only when another host's data has replaced the
+   * VM's disks: the state that comes with that data belongs to it, even if this host's files are newer.
+   */
+  async forgetWritten(uuid: string): Promise<void> {
+    const { mark, written } = await this.#note(uuid);
+    if (written !== undefined) await this.#keep(uuid, { mark });
+  }
+
+  /**
    * Widens the mode of libvirt's folders that versions up to 0.3.0 created as 0700. swtpm cannot start below such a
    * folder, not even for a VM that Sojourn does not know. Returns the folders that it has changed.
    */

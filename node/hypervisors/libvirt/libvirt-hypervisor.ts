@@ -466,12 +466,23 @@ export class LibvirtHypervisor implements Hypervisor, Adoption, Compatibility, M
     await this.#deps.elsewhere.leaves(uuid, pathsOf(spec));
   }
 
-  async forget(id: string, { hasTwin }: { hasTwin: boolean }): Promise<void> {
+  async isReplaced(config: string, files: readonly { path: string }[]): Promise<boolean> {
+    const uuid = this.uuidOf(config);
+    if ((await this.#ask(uuid)).isSilent) return false;
+    // The definition may name files that the VM's records no longer have, as after its disks were set aside.
+    const former = this.#deps.elsewhere.oldDisksOf(uuid) ?? [];
+    return this.#definitions.isOther(uuid, [...files.map(({ path }) => path), ...former]);
+  }
+
+  async forget(
+    id: string,
+    { hasTwin, isReplaced }: { hasTwin: boolean; isReplaced: boolean },
+  ): Promise<void> {
     const uuid = await this.#uuidOf(id);
     if (uuid === undefined) return;
     const { elsewhere, states, stays } = this.#deps;
     if (!hasTwin) {
-      if (await elsewhere.hasLeft(uuid)) await states.remove(uuid);
+      if (!isReplaced && (await elsewhere.hasLeft(uuid))) await states.remove(uuid);
       await stays.forget(uuid);
       await elsewhere.isHere(uuid);
     }

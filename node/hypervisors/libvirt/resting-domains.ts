@@ -5,7 +5,7 @@
 
 import type { DomainFolder } from "../domain-folder.ts";
 import type { DomainSpec, RestingDomains } from "../hypervisor.ts";
-import { bootedFile } from "./arrivals.ts";
+import { bootedFile, pathsOf } from "./arrivals.ts";
 import { parseLibvirtConfig } from "./config.ts";
 import type { Definitions } from "./definitions.ts";
 import type { Elsewhere } from "./elsewhere.ts";
@@ -49,6 +49,13 @@ export class LibvirtRestingDomains implements RestingDomains {
     const { elsewhere, folderOf } = this.#deps;
     const hasRunHere = (await folderOf(id).domain())?.mode === "boot";
     return hasRunHere ? elsewhere.oldDisksOf(parseLibvirtConfig(config).uuid) : undefined;
+  }
+
+  async forgetStay(spec: DomainSpec): Promise<void> {
+    const oldDisks = await this.oldDisksOf(spec);
+    if (oldDisks === undefined) return;
+    const { uuid } = parseLibvirtConfig(spec.config);
+    await this.#deps.definitions.forgetStay(uuid, [...pathsOf(spec), ...oldDisks]);
   }
 
   async arrives(spec: DomainSpec): Promise<void> {

@@ -20,6 +20,15 @@ export async function twinsOf(
   return others.filter(({ config }) => hypervisor.manager?.uuidOf(config) === uuid);
 }
 
+/** True if libvirt's VM with this copy's UUID uses other disks. Like a twin, it keeps its guest and its definition. */
+export async function isReplacedByHand(
+  { vbds }: Pick<Metadata, "vbds">,
+  { manager }: Pick<Hypervisor, "manager">,
+  { id, config }: DomainRecord,
+): Promise<boolean> {
+  return (await manager?.isReplaced(config, await vbds.list(id))) ?? false;
+}
+
 /** True if this VM is gone but a twin is not. The guest and its libvirt definition then belong to the twin. */
 export async function yieldsToTwin(
   metadata: Pick<Metadata, "domains">,

@@ -343,6 +343,19 @@ describe("the UEFI variables and the TPM of a domain", () => {
     expect(stateOf(there)).toEqual(["variables", "newer keys"]);
   });
 
+  it("are written again if they come with another host's disks a second time, as after a restore there", async () => {
+    const arrived = { ...spec, config: await survey() };
+    const definitions = definitionsOf(there);
+    const folderOf = (id: string): DomainFolder => new DomainFolder({ runDir: there.root, id });
+    const resting = new LibvirtRestingDomains({ ...there, definitions, folderOf });
+    await resting.arrives(arrived);
+    there.put(tpm, "newer keys");
+    await resting.leaves(arrived);
+    await resting.forgetStay(arrived);
+    await resting.arrives(arrived);
+    expect(stateOf(there)).toEqual(["variables", "keys"]);
+  });
+
   it("stay as they are on a host that takes its domain back, and are replaced when it returns", async () => {
     const left = { ...spec, config: await survey() };
     here.put(NVRAM, "last variables");

@@ -36,6 +36,7 @@ import { hostLeases } from "../../../../node/data/leases/host-leases.ts";
 import type { Leases } from "../../../../node/data/leases/leases.ts";
 import type { Migrations } from "../../../../node/data/migration/migrations.ts";
 import { DomainRecovery, type DomainRecoveryDeps } from "../../../../node/data/recovery/domain-recovery.ts";
+import { wholeCommit } from "../../../../node/data/replication/copy-state.ts";
 import { PendingRestores } from "../../../../node/data/restore/pending-restores.ts";
 import { readSaved } from "../../../../node/fencing/orders.ts";
 import { DomainFolder } from "../../../../node/hypervisors/domain-folder.ts";
@@ -251,7 +252,8 @@ test.each([
   // The recorded host has no QEMU to start.
   host.fail("start", "no QEMU");
   await expect(domains.start(id)).rejects.toThrow("no QEMU");
-  expect(asked("undefine", "define", "start")).toEqual(["undefine", "define", "start"]);
+  // The recorded host still has the definition after `undefine`, so the arrival removes it once more.
+  expect(asked("undefine", "define", "start")).toEqual(["undefine", "undefine", "define", "start"]);
   expect(readdirSync(join(paths.dataDir, "restores"))).toEqual([]);
 });
 
@@ -337,6 +339,46 @@ test("an arrival in new files removes the definition on the VM's old disks, and 
   expect(asked("undefine")).toEqual(["undefine"]);
 });
 
+test("an arrival in the VM's old files removes their definition, and with it the saved memory", async () => {
+  await elsewhere.leaves(UUID, [disk]);
+  // The arrival fails later, because this VM's settings have no XML.
+  await expect(hypervisor.migrateIn(spec)).rejects.toThrow();
+  expect(asked("undefine")).toEqual(["undefine"]);
+});
+
+test.each([
+  ["another host's recovery point", "B", ["undefine", "start"]],
+  ["this host's own last state", "A", ["start"]],
+  ["its untouched disks", undefined, ["start"]],
+])("an adoption keeps the old definition only with the VM's own disks: %s", async (_, source, commands) => {
+  await disown(metadata, record, { host: "A", reason: "a new key" });
+  await domains.openOwned();
+  const whole = source && { generation: 4, point: { generation: 5, number: 1, atMs: 0 } };
+  if (whole) {
+    await metadata.journal.commit({
+      ...(await wholeCommit(deps(), record, { source, state: "s", whole })),
+      domain: { ...record, owner: "B", generation: 5, state: "away" },
+    });
+  }
+  const points = {
+    fromWhole: (_id: string, work: (state: unknown) => unknown) => work(whole),
+    beforeAdoption: async () => [],
+  };
+  const sign = () => Buffer.alloc(64);
+  const recovery = new DomainRecovery({
+    ...deps(),
+    migrations,
+    points,
+    sign,
+  } as unknown as DomainRecoveryDeps);
+  const word = { reason: "a test", user: "root", heard: 0, rival: undefined };
+  // The recorded host has no QEMU to connect to.
+  await expect(recovery.adopt(ID, word)).rejects.toMatchObject({
+    code: "HYPERVISOR_NO_SUCH_DOMAIN",
+  });
+  expect(asked("undefine", "start")).toEqual(commands);
+});
+
 test("a domain with a qcow2 image does not start while it lacks blocks", async () => {
   await elsewhere.lacksBlocks(UUID, [disk]);
   const vbds = spec.vbds.map((vbd) => ({ ...vbd, isQcow2: true as const }));
@@ -420,6 +462,31 @@ test("a purge of an old copy keeps the refusal and the UEFI variables of a new d
   await domains.purge(old);
   expect(await elsewhere.hasLeft(UUID)).toBe(true);
   expect([disk, path, variables].map((file) => existsSync(file))).toEqual([false, true, true]);
+});
+
+test.each(["purged", "retired"])(
+  "a VM that was defined on other disks stays when the old copy is %s",
+  async (how) => {
+    const old = { ...record, generation: 4, owner: "B", state: "away" } as const;
+    await metadata.journal.commit({ domain: old });
+    await elsewhere.leaves(UUID, [disk]);
+    host.change("dumpxml--inactive", (xml) => xml.replace(disk, "/srv/by-hand.img"));
+    const files = [host.states.nvramOf(UUID), `/var/lib/libvirt/swtpm/${UUID}/tpm2/tpm2-00.permall`];
+    for (const file of files) host.put(file, "state");
+    if (how === "purged") await domains.purge(old);
+    else await new DomainRecovery({ ...deps(), migrations } as unknown as DomainRecoveryDeps).retire(ID);
+    expect(asked("destroy", "undefine")).toEqual([]);
+    expect(files.map((file) => host.read(file))).toEqual(["state", "state"]);
+    expect(await elsewhere.hasLeft(UUID)).toBe(how === "retired");
+  },
+);
+
+test("a purge of an old copy removes the definition on the copy's former files", async () => {
+  await elsewhere.leaves(UUID, ["/srv/former.img"]);
+  host.change("dumpxml--inactive", (xml) => xml.replace(disk, "/srv/former.img"));
+  const variables = host.put(host.states.nvramOf(UUID), "variables");
+  await domains.purge({ ...record, generation: 4, owner: "B", state: "away" });
+  expect([asked("undefine"), existsSync(variables)]).toEqual([["undefine"], false]);
 });
 
 test("the file of a first migration that was cancelled can be removed", async () => {
