@@ -1,13 +1,13 @@
 /** Creates and deletes block devices for arriving disks: logical volumes of LVM, or zvols of ZFS. */
 
-import { open } from "node:fs/promises";
+import { open, stat } from "node:fs/promises";
 import { join } from "node:path";
 import { setTimeout as pause } from "node:timers/promises";
 import { toType } from "../../protocol/command-text.ts";
 import { messageOf } from "../../protocol/errors.ts";
 import { DeviceBlockStore } from "../../storage/blocks/device-block-store.ts";
 import { sectorBytesOf } from "../../storage/files/device-number.ts";
-import { isMissing } from "../../storage/files/missing.ts";
+import { isMissing, unlessMissing } from "../../storage/files/missing.ts";
 import { processFailed } from "./errors.ts";
 import { lvmReport, rowsOf, run } from "./volume-commands.ts";
 
@@ -22,6 +22,8 @@ export type StoreState = {
   isThin: boolean;
   /** The names of its volumes, also of those that have no device now. */
   names: readonly string[];
+  /** By a volume's name: the space that an interrupted `create` has taken, and that the next one frees. */
+  unfinishedBytes?: ReadonlyMap<string, number>;
   /** Why the hypervisor's guests cannot use the store's volumes. New disks get files then. */
   obstacle?: string;
 };
@@ -34,9 +36,11 @@ export interface VolumeStore {
   state(): Promise<StoreState>;
   /** Returns the space that a new volume of this size takes when it is full. */
   spaceFor(sizeBytes: number): Promise<number>;
+  /** Throws if the volume exists but has no device, so that its data cannot be examined. Names the remedy. */
+  refuseInactive(name: string): Promise<void>;
   /** Creates a volume that reads as zeroes. After a crash, the volume is either fully zeroed or absent. */
   create(name: string, sizeBytes: number): Promise<void>;
-  /** Idempotent. Fails if the volume is in use. */
+  /** Idempotent. Fails if the volume is in use, or if snapshots would be deleted with it. */
   remove(name: string): Promise<void>;
 }
 
@@ -52,6 +56,9 @@ const BUSY_WAIT_MS = 250;
 const ZVOL_UNIT_BYTES = 128 << 10;
 /** Bytes zeroed per system call. Limited so that no call blocks one of Node's threads for long. */
 const ZEROED_AT_ONCE_BYTES = 256 << 20;
+
+/** Begins the name of a logical volume until it is zeroed. */
+const UNFINISHED = "new-";
 
 /** Xen's guests send requests of this size, whatever their device's sectors are. */
 export const XEN_SECTOR_BYTES = 512;
@@ -101,7 +108,12 @@ class VolumeGroup implements VolumeStore {
       names: volumes.map(([name = ""]) => name),
       ...(obstacle && { obstacle }),
     };
-    if (this.#thinPool === undefined) return { ...state, freeBytes: Number(free), isThin: false };
+    if (this.#thinPool === undefined) {
+      const unfinishedBytes = new Map<string, number>();
+      for (const [name = "", , size = 0] of volumes)
+        if (name.startsWith(UNFINISHED)) unfinishedBytes.set(name.slice(UNFINISHED.length), Number(size));
+      return { ...state, freeBytes: Number(free), isThin: false, unfinishedBytes };
+    }
     const [, attributes = "", size, usedPercent] = volumes.find(([name]) => name === this.#thinPool) ?? [];
     if (!attributes.startsWith("t")) throw processFailed(`${this.#group} has no thin pool ${this.#thinPool}`);
     // The eighth attribute is `z` if the pool zeroes new chunks. Otherwise a guest could read other VMs' old data.
@@ -116,11 +128,15 @@ class VolumeGroup implements VolumeStore {
     return sizeBytes;
   }
 
-  async create(name: string, sizeBytes: number): Promise<void> {
-    if ((await this.#names()).includes(name))
+  async refuseInactive(name: string): Promise<void> {
+    if ((await isAbsent(this.pathOf(name))) && (await this.#names()).includes(name))
       throw processFailed(
         `${this.pathOf(name)} is not active; ${toType`lvchange --activate y ${`${this.#group}/${name}`}`} activates it`,
       );
+  }
+
+  async create(name: string, sizeBytes: number): Promise<void> {
+    if ((await this.#names()).includes(name)) throw processFailed(`${this.#group}/${name} exists already`);
     const size = `${sizeBytes}b`;
     if (this.#thinPool !== undefined) {
       await run(
@@ -145,9 +161,20 @@ class VolumeGroup implements VolumeStore {
   }
 
   async remove(name: string): Promise<void> {
-    for (const each of await this.#names())
-      if (each === name || each === unfinished(name))
-        await run("lvremove", "--yes", `${this.#group}/${each}`);
+    const volumes = await this.#report("lvs", "lv_name,origin,pool_lv");
+    for (const [each, , ownPool] of volumes) {
+      if (each !== name && each !== unfinished(name)) continue;
+      // `lvremove` also deletes a volume's snapshots, except for thin ones in the volume's own pool.
+      const snapshots = volumes
+        .filter(([, origin, pool]) => origin === each && (!pool || pool !== ownPool))
+        .map(([snapshot = ""]) => snapshot);
+      const volume = `${this.#group}/${each}`;
+      if (snapshots.length > 0)
+        throw processFailed(
+          `${hasSnapshots(volume, snapshots)}; ${toType`lvremove ${`${this.#group}/${snapshots[0]}`}`} deletes ${snapshots.length > 1 ? "the first" : "it"}`,
+        );
+      await run("lvremove", "--yes", volume);
+    }
   }
 
   async #obstacle(): Promise<string | undefined> {
@@ -204,6 +231,13 @@ class ZfsDataset implements VolumeStore {
     return Number(reserved);
   }
 
+  async refuseInactive(name: string): Promise<void> {
+    if ((await isAbsent(this.pathOf(name))) && (await this.state()).names.includes(name))
+      throw processFailed(
+        `${this.pathOf(name)} is missing, although its zvol exists; ${toType`udevadm trigger --subsystem-match=block`} makes the link, unless the zvol is locked or has volmode=none`,
+      );
+  }
+
   async create(name: string, sizeBytes: number): Promise<void> {
     // With `volmode=dev`, this host does not look into the guest's partitions. Inherit it if possible: to apply a
     // zvol's own mode, ZFS removes its first device in the background, and makes another.
@@ -220,15 +254,10 @@ class ZfsDataset implements VolumeStore {
     const snapshots = rowsOf(
       await run("zfs", "list", "-H", "-o", "name", "-t", "snapshot", "-d", "1", zvol),
     ).flat();
-    if (snapshots.length > 0) {
-      const named =
-        snapshots.length > 3
-          ? `${snapshots.length} snapshots, such as ${snapshots[0]}`
-          : `the snapshots ${snapshots.join(", ")}`;
+    if (snapshots.length > 0)
       throw processFailed(
-        `${zvol} has ${named}, which Sojourn did not take; ${toType`zfs destroy ${`${zvol}@%`}`} deletes them`,
+        `${hasSnapshots(zvol, snapshots)}; ${toType`zfs destroy ${`${zvol}@%`}`} deletes them`,
       );
-    }
     for (let tries = 1; ; tries++) {
       try {
         return void (await run("zfs", "destroy", zvol));
@@ -238,6 +267,18 @@ class ZfsDataset implements VolumeStore {
       await pause(BUSY_WAIT_MS);
     }
   }
+}
+
+async function isAbsent(path: string): Promise<boolean> {
+  return (await stat(path).catch(unlessMissing)) === undefined;
+}
+
+function hasSnapshots(volume: string, snapshots: readonly string[]): string {
+  const named =
+    snapshots.length > 3
+      ? `${snapshots.length} snapshots, such as ${snapshots[0]}`
+      : `the snapshots ${snapshots.join(", ")}`;
+  return `${volume} has ${named}, which Sojourn did not take`;
 }
 
 /** Waits until udev's link leads to a device that opens, and has done so for `steadyMs`. */
@@ -263,7 +304,7 @@ async function nodeAt(path: string): Promise<number | undefined> {
 }
 
 function unfinished(name: string): string {
-  return `new-${name}`;
+  return `${UNFINISHED}${name}`;
 }
 
 async function zero(path: string): Promise<void> {

@@ -8,6 +8,7 @@ import { mkdtempSync, rmSync, writeFileSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { describe, expect, onTestFinished, test, vi } from "vitest";
+import { refuseFullStore } from "../../node/data/domains/copies/arriving-places.ts";
 import {
   ALLOW_ALL_WRITES,
   allowWrites,
@@ -15,6 +16,7 @@ import {
   readOnlyVersions,
 } from "../../node/hypervisors/read-only-volumes.ts";
 import { lvmReport } from "../../node/hypervisors/volume-commands.ts";
+import { volumeStoreOf } from "../../node/hypervisors/volume-stores.ts";
 import { adminPath } from "../../node/system/run.ts";
 import { isInstalled } from "../../testnet/harness/is-installed.ts";
 import { hasLoopDevices, loopDeviceOn } from "../loop-devices.ts";
@@ -78,5 +80,34 @@ describe.skipIf(!hasLoopDevices() || !isInstalled("lvmconfig"))("read-only volum
       await undo();
       expect(await states()).toBe("w r w");
     }
+  });
+});
+
+describe.skipIf(!hasLoopDevices() || !isInstalled("lvmconfig"))("a volume group as a store", () => {
+  const volumes = volumeStoreOf({ volumeGroup: "copies" })!;
+  const copy = { domain: "d", name: "vda", path: "/dev/copies/sojourn-d-vda", sizeBytes: 16 << 20 };
+  const fits = (): Promise<unknown> =>
+    refuseFullStore({ manager: undefined, volumes }, [copy], { hostName: "beta", dataBytes: 0 });
+
+  test("keeps a volume that has a thick snapshot, and names the snapshot", async () => {
+    await makeVolumes();
+    sh("lvconvert --yes --zero n --type snapshot copies/a copies/b");
+    await expect(volumes.remove("a")).rejects.toThrow(/copies.a has the snapshots b.*lvremove copies.b/);
+    await volumes.remove("c");
+    expect((await volumes.state()).names).toEqual(["a", "b"]);
+  });
+
+  test("counts a volume whose zeroing was interrupted as free space", async () => {
+    await makeVolumes();
+    sh("lvcreate --activate n --zero n --extents 4 --name new-sojourn-d-vda copies");
+    await fits();
+    await volumes.remove("sojourn-d-vda");
+    expect((await volumes.state()).names).toEqual(["a", "b", "c"]);
+  });
+
+  test("names the command that activates a replica, although the group is full", async () => {
+    await makeVolumes();
+    sh("lvcreate --activate n --zero n --extents 4 --name sojourn-d-vda copies");
+    await expect(fits()).rejects.toThrow("lvchange --activate y copies/sojourn-d-vda");
   });
 });

@@ -56,6 +56,7 @@ export async function placeOf(
 /**
  * Throws DESTINATION_FULL if the volumes that are still to be created do not fit. `dataBytes`: the space that all disks
  * take at the source. Returns the most space that the other disks can take in files, and what the new volumes take.
+ * Throws HYPERVISOR_PROCESS_FAILED if a volume exists but is inactive.
  */
 export async function refuseFullStore(
   hypervisor: Managed,
@@ -67,11 +68,18 @@ export async function refuseFullStore(
   if (store === undefined || volumes.length === 0) return { fileBytesMax: Infinity };
   const sizeOf = (some: typeof copies): number => some.reduce((sum, { sizeBytes }) => sum + sizeBytes, 0);
   let newBytes = 0;
-  for (const { path, sizeBytes } of volumes)
-    if (!isPresent(path)) newBytes += await store.spaceFor(sizeBytes);
+  const absent = volumes.filter(({ path }) => !isPresent(path));
+  for (const copy of absent) {
+    await store.refuseInactive(volumeNameOf(copy));
+    newBytes += await store.spaceFor(copy.sizeBytes);
+  }
   const fileBytesMax = sizeOf(copies) - sizeOf(volumes);
   if (newBytes === 0) return { fileBytesMax };
-  const { freeBytes, isThin } = await store.state();
+  const { freeBytes: unusedBytes, isThin, unfinishedBytes } = await store.state();
+  const freeBytes = absent.reduce(
+    (sum, copy) => sum + (unfinishedBytes?.get(volumeNameOf(copy)) ?? 0),
+    unusedBytes,
+  );
   const neededBytes = isThin ? Math.min(newBytes, dataBytes) : newBytes;
   if (neededBytes > freeBytes)
     throw new NodeError("DESTINATION_FULL", {

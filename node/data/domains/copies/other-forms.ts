@@ -134,8 +134,11 @@ export async function removeFormer(
   const { metadata } = host;
   await commit(former.map(({ kept: _kept, ...copy }) => ({ ...copy, name: formerName(host, copy) })));
   for (const copy of former.filter((each) => isOurs(host, each))) {
-    if (!(await host.domains.vbds.gate.remove(copy, { isLeftOver: true, isOwn: true }))) continue;
-    await metadata.vbds.remove(copy.domain, formerName(host, copy), { sync: true });
+    // The replacement is committed and must not fail now. `purge` tries again, and reports the error.
+    const isDeleted = await host.domains.vbds.gate
+      .remove(copy, { isLeftOver: true, isOwn: true })
+      .catch(() => false);
+    if (isDeleted) await metadata.vbds.remove(copy.domain, formerName(host, copy), { sync: true });
   }
 }
 

@@ -185,8 +185,10 @@ export class Gate {
   /** Creates a copy that reads as zeroes. Store its record first: a volume without a record is never used or deleted. */
   async create(copy: Copy & { sizeBytes: number }): Promise<void> {
     const { path, sizeBytes } = copy;
-    await this.expect(copy);
     const store = storeOf(this.#deps.hypervisors.values(), copy);
+    // An inactive volume must keep its note, or it counts as foreign when it is active again.
+    await store?.refuseInactive(volumeNameOf(copy));
+    await this.expect(copy);
     if (store === undefined) await FileBlockStore.create(path, { sizeBytes }).close();
     else await store.create(volumeNameOf(copy), sizeBytes);
     await this.accept([copy]);
@@ -195,17 +197,19 @@ export class Gate {
   /**
    * Deletes a file or volume that Sojourn has created, if it passes both questions. Returns false if it stays.
    * `isLeftOver`: see `UseOptions`. `isOwn`: the caller knows that Sojourn has created it, though its path does not say so.
+   * Throws HYPERVISOR_PROCESS_FAILED if a volume is inactive or has snapshots. The caller then keeps its record.
    */
   async remove(disk: StoredDisk, { isLeftOver = false, isOwn = this.isOwn(disk) } = {}): Promise<boolean> {
-    const { hypervisors } = this.#deps;
     if (!isOwn) return isMissing(disk.path);
+    const store = storeOf(this.#deps.hypervisors.values(), disk);
+    // Both questions pass if the path is missing, but the store deletes a volume by its name.
+    await store?.refuseInactive(volumeNameOf(disk));
     const isFree = await this.#isFree(disk, async () => {
       await this.refuseForeign(disk);
       await this.#refuseWrittenCopy(disk);
       await this.refuseUsed(disk, { isLeftOver });
     });
     if (!isFree) return false;
-    const store = storeOf(hypervisors.values(), disk);
     if (store === undefined) await rm(disk.path, { force: true });
     else await store.remove(volumeNameOf(disk));
     // The record may stay, and a later file of this name may be another host's. A full file system must not fail this.

@@ -1,11 +1,12 @@
 /** Tests which arriving disks get volumes. A script with a folder for its zvols stands in for `zfs`. */
 
-import { existsSync, mkdirSync, mkdtempSync, rmSync, statSync, writeFileSync } from "node:fs";
+import { existsSync, mkdirSync, mkdtempSync, renameSync, rmSync, statSync, writeFileSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { afterEach, beforeEach, expect, it, vi } from "vitest";
 import { hostPaths } from "../../../../../node/config/host-paths.ts";
 import { placeOf, refuseFullStore } from "../../../../../node/data/domains/copies/arriving-places.ts";
+import { type OtherFormsHost, removeFormer } from "../../../../../node/data/domains/copies/other-forms.ts";
 import type { Gate } from "../../../../../node/data/domains/disks/gate/gate.ts";
 import type { Hypervisor } from "../../../../../node/hypervisors/hypervisor.ts";
 import { volumeStoreOf } from "../../../../../node/hypervisors/volume-stores.ts";
@@ -21,7 +22,7 @@ for last; do :; done
 case $* in
 get*) cat volmode ;;
 list*snapshot*) cat snapshots ;;
-list*) find "$last" -printf '%p\\t${8 * MIB}\\n' ;;
+list*) cat unlinked 2>/dev/null; find "$last" -printf '%p\\t${8 * MIB}\\n' ;;
 create*" -n "*) printf 'create\\t%s\\nproperty\\trefreservation\\t%s\\n' "$last" $(($3 + ${MIB})) ;;
 create*volmode*) echo first >"$last"; (sleep 0.1; truncate --size "$3" next; mv next "$last") >/dev/null 2>&1 & ;;
 create*) truncate --size "$3" "$last" ;;
@@ -92,6 +93,30 @@ it("a zvol that is busy for a moment is deleted; one with snapshots stays, and t
   writeFileSync(join(folder, "zvol/busy"), "");
   await gate.remove(copy);
   expect(existsSync(volume)).toBe(false);
+});
+
+it("a volume without a device is neither created again nor deleted, and is recognised when it is back", async () => {
+  const copy = { domain: "d", name: "vda", path: volume, sizeBytes: 8 * MIB };
+  await gate.create(copy);
+  renameSync(volume, file);
+  writeFileSync(join(folder, "zvol/unlinked"), "tank/vms/sojourn-d-vda\t0\n");
+  const refusal = /sojourn-d-vda is missing.*udevadm trigger/;
+  await expect(gate.create(copy)).rejects.toThrow(refusal);
+  await expect(gate.remove(copy)).rejects.toThrow(refusal);
+  const fits = refuseFullStore(hypervisor, [copy], { hostName: "beta", dataBytes: MIB });
+  await expect(fits).rejects.toThrow(refusal);
+  renameSync(file, volume);
+  expect((await gate.examine(copy)).foreign).toBeUndefined();
+});
+
+it("a replaced volume with snapshots keeps a record, and does not fail its replacement", async () => {
+  const copy = { domain: "d", name: "vda", path: volume, sizeBytes: MIB, exportToken: "t" };
+  await gate.create(copy);
+  writeFileSync(join(folder, "zvol/snapshots"), "tank/vms/sojourn-d-vda@hourly\n");
+  const metadata = new MemoryMetadata();
+  const host = { metadata, domains: { vbds: { gate } } } as unknown as OtherFormsHost;
+  await removeFormer(host, [copy], (vbds) => metadata.journal.commit({ vbds }));
+  expect(await metadata.vbds.list("d")).toMatchObject([{ name: "vda~replaced", path: volume }]);
 });
 
 it.skipIf(!hasLoopDevices())(
