@@ -6,6 +6,7 @@
  * (a number that grows with each move), this host checks that. If it is true, this host gives the VM up.
  */
 
+import { toType } from "../../../protocol/command-text.ts";
 import { messageOf } from "../../../protocol/errors.ts";
 import type { Point } from "../../../protocol/messages.ts";
 import {
@@ -293,6 +294,7 @@ export class Recovery {
     { adopt }: { adopt?: RecoverRequest["adopt"] | undefined },
   ): Promise<RecoverReport> {
     this.#refuseReplaced({ id, name });
+    const warning = await this.#removedWarning(id);
     const first = await this.#deps.data().recovery.testify(id);
     const peer = this.#peerOf(id, first);
     const turns = await this.#turns(id, { peer, mayAsk: true, adopt });
@@ -301,7 +303,20 @@ export class Recovery {
     const outcome = outcomeOf({ ...turns, name, newer }, this.#deps);
     const older = await olderStateOf(this.#deps, id);
     if (older !== undefined) found.push(describeStates(older, this.#deps.nameOf));
-    return { domain: id, name, found, did, decision: decision.do, ...outcome };
+    const warned = warning !== undefined && { advice: `${outcome.advice}. ${warning}` };
+    return { domain: id, name, found, did, decision: decision.do, ...outcome, ...warned };
+  }
+
+  /**
+   * Warns of a second guest if this host's replica belongs to a removed VM. Its adoption is not refused, because the
+   * remedy of DOMAIN_REPLACED leads to it.
+   */
+  async #removedWarning(id: string): Promise<string | undefined> {
+    const { metadata, claimants, nameOf } = this.#deps;
+    const record = await metadata.domains.get(id);
+    if (record?.state !== "gone" || claimants(id).length > 0) return undefined;
+    const create = toType`sojourn create NAME --hypervisor ${record.hypervisor} --memory SIZE --image FILE`;
+    return `WARNING: ${record.name} was removed or released. A released VM may still run on ${nameOf(record.owner)}, outside Sojourn, and an adoption then starts a second guest: check that there. To make a new VM of a replica's disk instead, type ${create}`;
   }
 
   /** Throws DOMAIN_REPLACED if a backup was restored in place of this VM, which no host has any more. */

@@ -19,7 +19,7 @@ import type { HostSigner } from "../../transport/host-signer.ts";
 import type { Checks } from "../check/checks.ts";
 import type { DataDeps } from "../deps.ts";
 import { awaitDisks } from "../domains/disks/answering-disks.ts";
-import { yieldsToTwin } from "../domains/guests/twins.ts";
+import { isReplacedByHand, yieldsToTwin } from "../domains/guests/twins.ts";
 import type { Migrations } from "../migration/migrations.ts";
 import { exactPoint, timeOfPoint, type WholeState } from "../replication/copy-state.ts";
 import type { IncomingPoints } from "../replication/incoming-points.ts";
@@ -150,7 +150,8 @@ export class DomainRecovery {
       const record: DomainRecord = { ...known, state: "gone" };
       const hypervisor = domains.hypervisor(known.hypervisor);
       await migrations.forsake(id);
-      if (!(await yieldsToTwin(metadata, hypervisor, record))) {
+      const isTwins = await yieldsToTwin(metadata, hypervisor, record);
+      if (!isTwins && !(await isReplacedByHand(metadata, hypervisor, record))) {
         await hypervisor.manager?.resting.leaves(domains.vbds.spec(known, await metadata.vbds.list(id)));
         await hypervisor.destroy(id);
       }
@@ -213,11 +214,21 @@ export class DomainRecovery {
     const point = chosen?.point;
     await migrations.forsake(id);
     const { generation } = adoption;
+    const hypervisor = domains.hypervisor(found.description.hypervisor);
+    let isPaused = false;
     if (adoption.from === "running guest") {
+      // A guest that its operator has paused counts as running, and stays paused.
+      isPaused = (await hypervisor.status(id)).state === "suspended";
       // Suspend the guest. It goes on from its present state later, when this host owns the VM under the number of a
       // new generation.
-      await domains.hypervisor(found.description.hypervisor).suspend(id);
+      if (!isPaused) await hypervisor.suspend(id);
       mine = await this.testify(id);
+      // If the record says "suspended", the report still calls this guest running, and `own` would boot a new one.
+      if (mine.guest === "running") mine = { ...mine, guest: "suspended" };
+    } else if (adoption.from === "replica" && mine.guest !== "none") {
+      // An interrupted fence has left this guest. Its memory does not fit the replica's disks, so it must never resume.
+      await hypervisor.destroy(id);
+      mine = { ...mine, guest: "none" };
     }
     const known = await metadata.domains.get(id);
     const entry = mine.outgoing ?? mine.incoming;
@@ -232,7 +243,7 @@ export class DomainRecovery {
       createdAt,
       generation,
       owner: self,
-      state: "running",
+      state: isPaused ? "suspended" : "running",
       // A running guest looks for its disks under the export names with which it was started.
       ...(known?.guestGeneration === undefined ? {} : { guestGeneration: known.guestGeneration }),
     };
@@ -245,6 +256,11 @@ export class DomainRecovery {
     if (damagedBytes > 0) notes.push(damageNote(found.name, damagedBytes));
     const doubted = await this.#deps.checks?.doubted(id);
     if (doubted !== undefined) notes.push(doubted.note);
+    // After a repair or a new key, libvirt still has the definition and the saved memory of this host's former disks.
+    if (point !== undefined && (await presentPoint(metadata, { domain: id, self }))?.source !== self) {
+      const spec = domains.vbds.spec(record, await metadata.vbds.list(id));
+      await domains.hypervisor(record.hypervisor).manager?.resting.forgetStay(spec);
+    }
     await own(this.#deps, record, {
       mine,
       // Drop the log of the blocks that earlier generations wrote. Another host may have run the VM under the same
@@ -269,6 +285,7 @@ export class DomainRecovery {
       did: [
         `adopted from its ${adoption.from}${asOf} as generation ${generation}`,
         notes,
+        isPaused ? "it stays paused" : [],
         unsavedWarning("it", found.description) ?? [],
       ]
         .flat()
@@ -405,13 +422,18 @@ export class DomainRecovery {
     const known = await metadata.domains.get(id);
     if (known === undefined) throw new NodeError("DOMAIN_UNKNOWN", { query: id });
     const hypervisor = domains.hypervisor(known.hypervisor);
-    await hypervisor.manager?.resting.leaves(domains.vbds.spec(known, await domains.vbds.vbdsOf(known)));
-    const { state } = await hypervisor.status(id);
-    // Suspend the guest before its disks are closed. Afterwards it could not finish its requests.
-    if (state === "running") {
-      await hypervisor
-        .suspend(id)
-        .catch((error: unknown) => log.warn("a fenced guest could not be suspended", { domain: id, error }));
+    try {
+      await hypervisor.manager?.resting.leaves(domains.vbds.spec(known, await domains.vbds.vbdsOf(known)));
+    } finally {
+      // Suspend the guest even if the data folder is full or read-only, or the VM would run on two hosts. Do that before
+      // its disks are closed: afterwards it could not finish its requests.
+      if ((await hypervisor.status(id)).state === "running") {
+        await hypervisor
+          .suspend(id)
+          .catch((error: unknown) =>
+            log.warn("a fenced guest could not be suspended", { domain: id, error }),
+          );
+      }
     }
     const { guestGeneration: _guestGeneration, ...rest } = known;
     const record: DomainRecord = { ...rest, owner, generation, state: "away" };

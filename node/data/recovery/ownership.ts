@@ -42,8 +42,8 @@ export type Ownership = {
 };
 
 /**
- * Makes this host the VM's owner, and then runs the VM, unless the record says that it is off. The caller holds the
- * VM's lock, and no migration of it is running.
+ * Makes this host the VM's owner, and then runs the VM, unless the record says that it is off or paused. The caller
+ * holds the VM's lock, and no migration of it is running.
  */
 export async function own(
   deps: OwnershipDeps,
@@ -95,7 +95,7 @@ export async function own(
   }
   if (isFrozen) {
     await domains.vbds.open(fitting);
-    return hypervisor.resume(id);
+    return next.state === "suspended" ? undefined : hypervisor.resume(id);
   }
   try {
     if (log === "unknown") await keepDamageFindable(deps, fitting);

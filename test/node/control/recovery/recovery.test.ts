@@ -35,6 +35,7 @@ let earlier: string[];
 let did: string[];
 let aliveFor: number;
 let recovery: Recovery;
+let metadata: MemoryMetadata;
 /** This host's own record of a later generation than its journal has. */
 let later: Placement | undefined;
 
@@ -42,7 +43,7 @@ beforeEach(async () => {
   [theirs, copyOfC, placed, did, aliveFor] = [undefined, undefined, [], [], 0];
   later = undefined;
   [points, published, earlier] = [{}, [], []];
-  const metadata = new MemoryMetadata();
+  metadata = new MemoryMetadata();
   const vbds = { vbds: [], memoryBytes: 1, config: "{}", hypervisor: "wasm", createdAt: 0 };
   await metadata.domains.put(
     { id: "d", name: "web", generation: 2, owner: "A", state: "crashed", ...vbds },
@@ -158,6 +159,16 @@ describe("if a domain was handed over to a host that does not answer", () => {
     copyOfC = 1;
     expect(await recovery.recover("web", {})).toMatchObject({ adoption: { from: "replica" } });
     await recovery.recover("web", { adopt: word });
+    expect(did).toEqual(["adopted above 0"]);
+  });
+
+  test("the advice and the adoption warn that a removed VM may still run", async () => {
+    theirs = { ...nothing, host: "B", guest: "none", isStopped: false };
+    expect((await recovery.recover("web", {})).advice).not.toContain("may still run");
+    const record = (await metadata.domains.get("d"))!;
+    await metadata.domains.put({ ...record, owner: "B", generation: 3, state: "gone" }, { sync: true });
+    expect((await recovery.recover("web", {})).advice).toMatch(/WARNING.*may still run on B.*--image/);
+    expect((await recovery.recover("web", { adopt: word })).advice).toMatch(/WARNING.*may still run on B/);
     expect(did).toEqual(["adopted above 0"]);
   });
 
