@@ -4,6 +4,8 @@ import type { Command } from "commander";
 import { toType } from "../../protocol/command-text.ts";
 import type { BandwidthRule, Protected } from "../contract/api.ts";
 import type { ControlClient } from "../contract/client.ts";
+import { namedHost } from "../contract/named-host.ts";
+import { ApiError } from "../errors/control-errors.ts";
 import { nodeErrorOf } from "../errors/told-errors.ts";
 import { bandwidth, duration, integer } from "./arguments.ts";
 import { chosenHost } from "./chosen-host.ts";
@@ -62,7 +64,8 @@ export function addProtect(program: Command): void {
       `
 If the VM's host is lost, \`sojourn recover VM --adopt --reason TEXT\` on the other host runs the VM from there.
 With --failover nobody has to type that.
-\`sojourn points VM\` says how much would be lost. A second \`protect --on\` for the same host replaces its schedule.`,
+\`sojourn points VM\` says how much would be lost. A second \`protect --on\` for the same host replaces its schedule,
+unless it has only options of failover.`,
     )
     .action(async (names: string[], options: ProtectOptions) => {
       const only = onlyName(names, options);
@@ -146,18 +149,46 @@ async function protect(
 
 /**
  * Handles `--failover` and `--no-failover`, which turn automatic failover on and off. With `--on`, it first starts
- * replication to that host.
+ * replication to that host. An existing schedule stays as it is, unless an option of the schedule is given.
  */
 async function restart(client: ControlClient, domain: string, options: ProtectOptions): Promise<Done> {
-  const { notes = [] } = options.on === undefined ? {} : await protect(client, domain, options.on, options);
-  const changed = await changeRestart(client, domain, options);
+  const { on } = options;
+  const kept = on === undefined || hasSchedule(options) ? undefined : await keepSchedule(client, domain, on);
+  const isChanged = on !== undefined && kept === undefined;
+  const { notes = [] } = isChanged ? await protect(client, domain, on, options) : (kept ?? {});
+  const changed = await changeRestart(client, domain, options).catch((cause: unknown) => {
+    if (!isChanged) throw cause;
+    const body = nodeErrorOf(cause).toBody();
+    const message = [`${body.message}. The replication to ${on} was changed all the same`, ...notes].join(
+      "; ",
+    );
+    throw new ApiError({ ...body, message }, { cause });
+  });
   const result = notes.length === 0 ? changed : { ...changed, notes: [...notes, ...(changed.notes ?? [])] };
   return { result, text: formatRestarting(result) };
 }
 
+/** Confirms the host's schedule without changing it. Returns undefined if the host has none. */
+async function keepSchedule(
+  client: ControlClient,
+  domain: string,
+  query: string,
+): Promise<Pick<Protected, "notes"> | undefined> {
+  const { protection = [] } = await client.call("show", { domain });
+  try {
+    namedHost(protection, query);
+  } catch {
+    return undefined;
+  }
+  // The name may belong to a new host by now, which then gets a schedule. Daemons of earlier versions refuse `amends`.
+  return client.call("protect", { domain, host: query, amends: true }).catch((error: unknown) => {
+    if (nodeErrorOf(error).code !== "CONTROL_BAD_PARAMS") throw error;
+    return {};
+  });
+}
+
 function formatProtected({ name, protection, notes = [] }: Protected): string {
-  if (protection.length === 0)
-    return `${name} is not replicated any more; what other hosts have stays there\n`;
   const lines = protection.map((copy) => `${name} is replicated to ${formatProtection(copy)}`);
+  if (lines.length === 0) lines.push(`${name} is not replicated any more; what other hosts have stays there`);
   return [...lines, ...notes].map((line) => `${printable(line)}\n`).join("");
 }

@@ -9,7 +9,7 @@ import { FAILOVER_PROTOCOL } from "../../protocol/limits.ts";
 import { Cluster, type ClusterHost } from "../../testnet/harness/cluster.ts";
 import { until } from "../../testnet/harness/waiting.ts";
 import { ClusterNode } from "../node/control/cluster/hosts.ts";
-import { createDomain, expectUnharmed } from "./hosts.ts";
+import { createDomain, expectUnharmed, sojourn } from "./hosts.ts";
 
 let cluster: Cluster;
 let alpha: ClusterHost;
@@ -82,4 +82,11 @@ test("a VM with failover keeps its voters", async () => {
     expect(restart?.voters.map(({ hostName }) => hostName)).toEqual(["alpha", "beta", "gamma"]);
   }
   expect((await alpha.call("show", { domain })).restart?.leaseSeconds).toBeGreaterThan(0);
+});
+
+test("the end of a VM's last replication says what becomes of its failover", async () => {
+  const off = async (host: string) => (await sojourn(alpha, "protect", "web", "--off", host)).stdout;
+  expect(await off("beta")).toMatch(/still has automatic failover.*`sojourn protect web --no-failover`/);
+  expect(await off("all")).toContain("automatic failover of web has ended");
+  expect(await off("all")).not.toContain("failover");
 });

@@ -174,6 +174,21 @@ test("a protected domain migrates to its copy by changed blocks, and its protect
   expect((await beta.call("show", { domain: "web" })).protection).toBeUndefined();
 });
 
+test("`--failover` keeps a schedule, and a refusal says what has changed", async () => {
+  const protect = (...args: string[]) => sojourn(alpha, "protect", "web", ...args);
+  const schedules = () => alpha.call("points", { domain: "web" });
+  await protect("--on", "beta", "--every", "10s", "--keep", "24");
+  // Two hosts are too few for failover.
+  for (const host of ["beta", beta.hostId]) {
+    expect((await protect("--on", host, "--failover")).stderr).not.toContain("replication");
+    expect(await schedules()).toMatchObject([{ everySeconds: 10, keep: 24 }]);
+  }
+  await until("beta has two points", async () => (await schedules())[0]?.kept?.[1]);
+  const { code, stderr } = await protect("--on", "beta", "--keep", "1", "--failover");
+  expect(code).toBe(1);
+  expect(stderr).toMatch(/three hosts.*replication to beta was changed.*beta deletes the recovery point/);
+});
+
 test("a purged copy of a domain that is off is made again, and a revoked host's schedule can be ended", async () => {
   await alpha.call("stop", { domain: "web" });
   await untilShown(alpha, ({ protection }) => protection?.[0]?.isLast === true);

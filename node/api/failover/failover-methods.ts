@@ -52,7 +52,7 @@ async function guard(
     );
   }
   const { obstacle } = await failover.fitness(self, record);
-  if (obstacle !== undefined) throw refused(record, obstacle, "nothing was changed");
+  if (obstacle !== undefined) throw refused(record, obstacle, "failover was not changed");
   const known = (await metadata.replications.list(record.id)).filter(({ everyMs }) => everyMs !== undefined);
   const present = failover.look(record.id)?.claim.guard;
   const scheduled = known.toSorted((a, b) => a.everyMs! - b.everyMs!).map(({ host }) => host);
@@ -116,7 +116,7 @@ async function copyHost(
   throw refused(
     record,
     reason,
-    `${toType`sojourn protect ${record.name} --on HOST --failover`} names another one; nothing was changed`,
+    `${toType`sojourn protect ${record.name} --on HOST --failover`} names another one; failover was not changed`,
   );
 }
 
@@ -150,7 +150,7 @@ async function votersOf(
     `failover needs ${count} voting hosts, and only ${voters.size} are available`,
     ...reasons,
   ].join("; ");
-  throw refused(record, reason, "`sojourn members` shows which hosts are up; nothing was changed");
+  throw refused(record, reason, "`sojourn members` shows which hosts are up; failover was not changed");
 }
 
 function livingOf({ membership, self }: ApiDeps): string[] {

@@ -28,12 +28,19 @@ export function replicationHandlers(deps: ApiDeps): Pick<ApiHandlers, "protect" 
       const domain = await domainHere(deps, query);
       const { name } = (await deps.metadata.domains.get(domain))!;
       const one = host === undefined ? undefined : await keeperCalled(deps, domain, host);
+      const hadFailover = deps.failover.look(domain) !== undefined;
       // If all replication ends, turn automatic failover off: without a replica, a lost lease would only stop the VM.
       if (one === undefined) await deps.failover.end(domain);
       const ended = await deps.data().replication.unprotect(domain, one?.host);
       if (one !== undefined && ended.length === 0)
         throw new NodeError("USAGE", { reason: `${name} is not replicated to ${one.hostName}` });
-      return { domain, name, protection: await protectionOf(deps, domain) };
+      const protection = await protectionOf(deps, domain);
+      if (!hadFailover || protection.length > 0) return { domain, name, protection };
+      const note =
+        one === undefined
+          ? `the automatic failover of ${name} has ended too`
+          : `${name} still has automatic failover: it is suspended if its host is cut off, but no host can take over; ${toType`sojourn protect ${name} --no-failover`} ends that`;
+      return { domain, name, protection, notes: [note] };
     },
     points: ({ domain }) => points(deps, domain),
   };
