@@ -9,6 +9,7 @@ import { FALLOC_PUNCH_HOLE, linuxCalls } from "../../../storage/files/linux.ts";
 import { shortagesOf } from "../../../storage/files/space-left.ts";
 import { LevelStore } from "../../../storage/metadata/level-store.ts";
 import { MetadataError } from "../../../storage/metadata/metadata-errors.ts";
+import { isRepairUnfinished } from "../../../storage/metadata/metadata-repair.ts";
 import { tooLongForDomains } from "../../config/socket-path.ts";
 import { nodeErrorOf } from "../../errors/told-errors.ts";
 import { formatSize } from "../../system/sizes.ts";
@@ -185,6 +186,15 @@ async function examineDirect(path: string): Promise<Finding> {
 
 async function examineMetadata(metadataFolder: string, folder: string): Promise<Finding> {
   const what = "LevelDB";
+  const costs = "the daemon cannot start on this host";
+  // Do not open the database then: a repair that is running needs its lock.
+  if (await isRepairUnfinished(metadataFolder).catch(() => false)) {
+    const [found, remedy] = [
+      "a repair has not finished",
+      "if it was interrupted, type `sojourn repair` again",
+    ];
+    return { what, state: "missing", found, costs, remedy, isNeeded: true };
+  }
   const isThere = existsSync(metadataFolder);
   const scratch = isThere
     ? undefined
@@ -211,7 +221,7 @@ async function examineMetadata(metadataFolder: string, folder: string): Promise<
       what,
       state: "missing",
       found,
-      costs: "the daemon cannot start on this host",
+      costs,
       remedy,
       isNeeded: true,
     };

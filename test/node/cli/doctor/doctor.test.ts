@@ -32,6 +32,7 @@ import { examineStorage } from "../../../../node/cli/doctor/storage.ts";
 import { buildProgram } from "../../../../node/cli/main.ts";
 import { hostPaths } from "../../../../node/config/host-paths.ts";
 import { LevelStore } from "../../../../storage/metadata/level-store.ts";
+import { repairMetadata } from "../../../../storage/metadata/metadata-repair.ts";
 import { hostInfo } from "../../api/samples.ts";
 import { startTestDaemon } from "../../api/test-daemon.ts";
 import { runSojourn } from "../run-sojourn.ts";
@@ -287,6 +288,14 @@ describe("when `doctor` checks the data folder", () => {
     const findings = await examineStorage({ dataDir: folder, metadataFolder });
     expect(named(findings, "LevelDB")).toMatchObject({ state: "missing", isNeeded: true });
     expect(named(findings, "LevelDB").remedy).toMatch(/sojourn repair.*owns no VM/);
+  });
+
+  test("an unfinished repair is reported", async () => {
+    const metadataFolder = join(folder, "metadata");
+    await (await LevelStore.open(metadataFolder)).close();
+    await repairMetadata(metadataFolder);
+    const findings = await examineStorage({ dataDir: folder, metadataFolder });
+    expect(named(findings, "LevelDB")).toMatchObject({ found: "a repair has not finished", isNeeded: true });
   });
 
   test("a database that is only out of reach is not to be repaired", async () => {
