@@ -336,7 +336,9 @@ export class DomainReception {
       if (isQcow2) refuseOtherFile(path, layer);
     await domains.layers.place(domain);
     if (this.#isOff) {
-      await domains.hypervisor(domain.hypervisor).manager?.resting.leaves(spec);
+      const resting = domains.hypervisor(domain.hypervisor).manager?.resting;
+      await resting?.forgetStay(spec);
+      await resting?.leaves(spec);
       return NO_MEMORY;
     }
     this.#reserved = spec;
