@@ -50,9 +50,9 @@ const WORDS = {
     1,
     "The service xendomains would boot the VM, too, beside Sojourn.",
     ({ file, link }) =>
-      `${link} makes xendomains boot ${file} whenever this host boots, even while the VM runs on another host`,
+      `${link} makes xendomains boot a VM with the name or a disk of ${file} whenever this host boots, even while the VM runs on another host`,
     ({ link }) =>
-      `${toType`rm ${link}`}, and run this again: \`sojourn undrain\` boots this host's VMs instead`,
+      `${toType`rm ${link}`} if it is a link, or else move it out of that folder, and run this again: \`sojourn undrain\` boots this host's VMs instead`,
   ),
   XL_RUNNING: entry<{ name: string; reason?: string }>(
     1,
