@@ -21,6 +21,8 @@ const RANGES_SHOWN = 3;
 export const IN_DOUBT = "in doubt";
 /** The reason for a damaged block of a copy, if the live block does not match the copy's checksum either. */
 export const LIVE_DIFFERS_TOO = "the live disk is damaged there too, so check the guest's files";
+/** The reason for a conflict whose blocks the copy's host could not keep aside, so that `--put-back` has none. */
+export const NOT_SAVED = "the differing blocks could not be saved, so this copy stays as it is";
 
 /** Leaves out a VM's row of open doubts if another row reports a conflict of that VM, with the same remedies. */
 export function withoutRepeatedDoubts(copies: readonly CopyCheck[]): CopyCheck[] {
@@ -89,6 +91,8 @@ export function remedyOf(row: CopyCheck, { kind, point, reason, isUnverified }: 
   if (kind === "mended" || kind === "sums-renewed") return undefined;
   const again = toType`sojourn check ${name}`;
   const accept = `${toType`sojourn check ${name} --accept`} accepts the disk as it is`;
+  if (reason === NOT_SAVED)
+    return `make space on ${hostName} and type ${again} again, so that the blocks are saved for --put-back; or on the VM's host, ${accept}`;
   if (isUnverified)
     return `check the guest's files; on the VM's host, ${accept}; only if they are damaged, stop the VM and type ${toType`sojourn check ${name} --put-back --unverified`}`;
   if ((copy === "live" && kind === "damaged") || reason === LIVE_DIFFERS_TOO || isDoubtRow(row))
@@ -134,7 +138,8 @@ export function obstaclesOf(copy: CopyCheck): { says: string; remedy: string }[]
   return [...problems, { says, remedy: "remove the cause and type the command again, or leave out --check" }];
 }
 
-function placeOf({ disk, bytes, ranges }: Finding): string {
+/** Returns the finding's size and offsets in brackets, with a space before them. */
+export function placeOf({ disk, bytes, ranges }: Finding): string {
   if (disk === undefined) return "";
   if (ranges.length === 0) return ` (${disk})`;
   const offsets = ranges.slice(0, RANGES_SHOWN).map(({ offset }) => offset);

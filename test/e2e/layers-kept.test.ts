@@ -94,6 +94,8 @@ describe.skipIf(!CAN_RUN_QEMU || !isInstalled("qemu-img"))("a VM on base images"
     expect(await sojournJson(beta, "import", file("damaged"), "--salvage")).toMatchObject({ isWhole: false });
     expect(existsSync(onBeta(base))).toBe(false);
     expect(await sojournJson(beta, "import", file("export"))).toMatchObject({ isWhole: true });
+    rmSync(onBeta(base));
+    await sojournJson(beta, "import", file("export"));
     await qemuImg("compare", file("web"), onBeta("root.qcow2"));
     await beta.call("purge", { domain: "web" });
     expect(existsSync(onBeta())).toBe(false);

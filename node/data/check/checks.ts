@@ -1,12 +1,13 @@
 /** Checks and mends stored copies (CHECKS.md). Each host checks its own; any host can ask all of them to do so. */
 
+import { toType } from "../../../protocol/command-text.ts";
 import { messageOf } from "../../../protocol/errors.ts";
 import { layersOf } from "../../../protocol/layers.ts";
 import { isOffState } from "../../../protocol/travelling-state.ts";
 import { BLOCK_SIZE_BYTES } from "../../../protocol/units.ts";
 import { untilAborted } from "../../../storage/turns.ts";
 import type { CheckSettings } from "../../config/check-settings.ts";
-import { doubtNote, withoutRepeatedDoubts } from "../../contract/check-words.ts";
+import { doubtNote, placeOf, withoutRepeatedDoubts } from "../../contract/check-words.ts";
 import type {
   CheckProgress,
   CopyCheck,
@@ -14,7 +15,9 @@ import type {
   Resolution,
   ResolvedConflicts,
 } from "../../contract/schemas/checks.ts";
+import { NodeError } from "../../errors/errors.ts";
 import type { CheckSide, DoubtedBlocks, Holders } from "../../ipc/check-side.ts";
+import { formatSize } from "../../system/sizes.ts";
 import type { Network } from "../../transport/network.ts";
 import type { DataDeps } from "../deps.ts";
 import { hangingDiskOf } from "../domains/disks/answering-disks.ts";
@@ -209,9 +212,18 @@ export class Checks implements CheckSide {
     const resolved = await resolveConflicts(this.#deps, record, { how, hosts, links, accepted }).finally(() =>
       links.close(),
     );
-    await openDoubts(this.#deps, domain);
+    const open = await openDoubts(this.#deps, domain);
     await this.#deps.sharing.share(domain);
-    return resolved;
+    const isReported = resolved.unheard.length > 0 || resolved.unverifiedBytes > 0;
+    if (how === "accept" || open.length === 0 || isReported) return resolved;
+    const { name } = record;
+    const places = findingsOfDoubts(open).map(placeOf).join(" and");
+    throw new NodeError("CONFLICT_STAYS", {
+      domain: name,
+      host: this.#deps.hostName,
+      reason: `${formatSize(resolved.resolvedBytes)} was put back, but no host has kept a copy of some blocks${places}`,
+      remedy: `${toType`sojourn check ${name}`} keeps them aside if a host has them and has free space; then type this command again. Otherwise restore a backup, or accept the disks with ${toType`sojourn check ${name} --accept`}`,
+    });
   }
 
   /** Starts checking a VM that has arrived here: its layers, and its disks unless the move has read them. Never rejects. */

@@ -28,17 +28,22 @@ export type LiveCheckDeps = LiveDeps & KeepingDeps & DataDeps<"self" | "log"> & 
 
 /** A damaged block. `sum`: its stored checksum. `liveSum`: the checksum of the data just read. */
 type Damage = { block: BlockIndex; sum: number; liveSum: number };
-/** `overwritten`: the blocks that were marked as damaged, and that the guest has written since. */
+/**
+ * `overwritten`: the blocks that were marked as damaged, and that the guest has written since. `unread`: the marked blocks
+ * of a disk whose writes are not known. They keep their marks.
+ */
 type Read = BlockRun & {
   readBytes: number;
   unknownBlocks: number;
   damage: Damage[];
   overwritten: BlockIndex[];
+  unread: BlockIndex[];
 };
 
 const RETRY_MS = 500;
 const WAS_READABLE = "these blocks are mended or overwritten now, but the guest may have read wrong data";
 const UNMENDED = "the guest may read wrong data, and no host that answers has the right bytes";
+const UNREAD = "an earlier check has found this damage, and nothing shows that it was overwritten since";
 
 /** The VM has left this host, or has got other disks. */
 class Gone extends Error {}
@@ -86,6 +91,7 @@ export class LiveCheck {
       for (const damage of batchesOf(read.damage)) unmended.push(...(await this.#treat(vbd, damage)));
       await this.#noteExposed(disk, read.overwritten);
       addFinding(tally.findings, { kind: "damaged", disk, reason: UNMENDED }, unmended);
+      addFinding(tally.findings, { kind: "damaged", disk, reason: UNREAD }, read.unread);
       if (read.damage.length + read.overwritten.length > 0)
         await this.#asJob((record) => markDamaged(this.#deps, record, { vbd, run: read, blocks: unmended }));
       tally.readBytes += read.readBytes;
@@ -109,9 +115,11 @@ export class LiveCheck {
     const sums = await domains.vbds.sums.read(record.id, name);
     try {
       const marked = blocksOf(sums.damaged, run);
+      let areWritesKnown = true;
       // Drop the checksums of blocks that the guest has written. That also removes them from `sums.damaged`.
       const forgetWritten = async (): Promise<void> => {
         const written = await writes.ofGeneration();
+        areWritesKnown &&= written instanceof BlockBitmap;
         sums.forget(written instanceof BlockBitmap ? written : run);
         if (typeof written === "string" && writes.isCurrent)
           addNote(this.#pass.tally, `not read: ${written}`);
@@ -130,6 +138,7 @@ export class LiveCheck {
       }
       if (!writes.isCurrent) return "again";
       const { start, count } = found ?? run;
+      const unmarked = marked.filter((block) => block < start + count && !sums.damaged.has(block));
       return {
         start,
         count,
@@ -140,7 +149,8 @@ export class LiveCheck {
           sum: sums.get({ start: block, count: 1 })[0]!,
           liveSum: found!.sumOf(block),
         })),
-        overwritten: marked.filter((block) => block < start + count && !sums.damaged.has(block)),
+        overwritten: areWritesKnown ? unmarked : [],
+        unread: areWritesKnown ? [] : unmarked,
       };
     } finally {
       await sums.close();

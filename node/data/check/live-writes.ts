@@ -11,6 +11,7 @@ import type { Attachment } from "../attachment/attachment.ts";
 import type { DataDeps } from "../deps.ts";
 import { showsWrite } from "../domains/disks/vbd-identity.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
+import { refuseMissingDisk } from "../layers/layer-check.ts";
 import type { Replication } from "../replication/replication.ts";
 import { runningDisks } from "../snapshot/disks.ts";
 import { type SnapshotDeps, takeSnapshot } from "../snapshot/take.ts";
@@ -66,7 +67,7 @@ export class LiveWrites {
 
   /**
    * Returns the blocks that the present generation has written, or why they are not known. `isLocked`: the caller holds
-   * the VM's lock.
+   * the VM's lock. Throws if the file of a closed disk is missing.
    */
   async ofGeneration({ isLocked = false } = {}): Promise<BlockBitmap | string> {
     const { domains } = this.#deps;
@@ -77,6 +78,7 @@ export class LiveWrites {
       return attachment.untrusted()[this.vbd] === undefined ? attachment.written()[this.vbd]! : unknown;
     const ofClosed = async (): Promise<BlockBitmap | string> => {
       const file = (await domains.vbds.vbdsOf(this.#record))[this.vbd]!;
+      await refuseMissingDisk(file.path);
       if (!this.isCurrent || (await showsWrite(file)) || (await this.#isOtherData(file)))
         return `another program may have written to ${file.path}`;
       return (await this.#withClosedLog(async (log) => log.written.clone())) ?? unknown;

@@ -11,7 +11,7 @@ import { runsIn } from "../../../storage/blocks/replaced-blocks.ts";
 import { SUM_MIN, SUM_UNKNOWN, SUM_ZERO, sumOf } from "../../../storage/sums/block-sum.ts";
 import type { SumFile } from "../../../storage/sums/sum-file.ts";
 import { SumReader } from "../../../storage/sums/sum-reader.ts";
-import { LIVE_DIFFERS_TOO } from "../../contract/check-words.ts";
+import { LIVE_DIFFERS_TOO, NOT_SAVED } from "../../contract/check-words.ts";
 import { addNote } from "./check-results.ts";
 import { addFinding, findingOf, UNMENDED } from "./findings.ts";
 import { type ConflictKind, type KeepingDeps, type KeptBlock, keepBlocks, subjectOf } from "./kept-blocks.ts";
@@ -212,10 +212,9 @@ export class SliceCheck {
   async #keep(kind: ConflictKind, blocks: readonly KeptBlock[]): Promise<void> {
     const { domain, name: disk } = this.#disk;
     await keepBlocks(this.#deps, { domain, disk, kind }, blocks).catch((error: unknown) => {
-      const reason = "the differing blocks could not be saved, so this copy stays as it is";
       addFinding(
         this.#pass.tally.findings,
-        { ...subjectOf(kind), disk, reason },
+        { ...subjectOf(kind), disk, reason: NOT_SAVED },
         blocks.map(({ block }) => block),
       );
       throw error;

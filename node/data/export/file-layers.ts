@@ -101,7 +101,7 @@ export class PieceCursor {
 
 /**
  * Stores the layers at the cursor that this host lacks, and moves the cursor past all layers. Returns false if one is
- * damaged, which only happens when a file is salvaged.
+ * damaged, in the file or in the part that an earlier import has left.
  */
 export async function importLayers(
   deps: StoredLayersDeps,

@@ -103,8 +103,12 @@ class ImportRun {
     for (; !("isIntact" in next); cursor.advance(), next = await cursor.head())
       await this.#take(next, cursor);
     await this.#storing.below(1);
-    if (!next.isIntact || !hasLayers || ending === undefined)
-      return { isWhole: false, writtenBytes: this.#writtenBytes };
+    if (!next.isIntact || ending === undefined) return { isWhole: false, writtenBytes: this.#writtenBytes };
+    // The file is intact, so the usual cause is damage in the part that an interrupted import has left.
+    if (!hasLayers)
+      throw new Error(
+        "a base image or CD did not match its checksum, and was deleted; run the import again, and if it fails again, export the VM again",
+      );
     for (const [vbd, isNew] of this.#isNew.entries()) if (!isNew) await this.#clearRest(vbd);
     await this.#storing.below(1);
     if (ending.isFrozen) await this.#talk.tell({ type: "frozen" });

@@ -3,7 +3,7 @@
 import { addAbortListener } from "node:events";
 import { toType } from "../../../protocol/command-text.ts";
 import { messageOf } from "../../../protocol/errors.ts";
-import { diskLayersOf, withoutFileLayers } from "../../../protocol/layers.ts";
+import { diskLayersOf, layerName, withoutFileLayers } from "../../../protocol/layers.ts";
 import { qcow2Names } from "../../../protocol/qcow2-names.ts";
 import { presentPoint } from "../../../storage/metadata/point-repository.ts";
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
@@ -27,7 +27,7 @@ import { type ExportDeps, ExportRun } from "./export-run.ts";
 import { importLayers, type PieceCursor } from "./file-layers.ts";
 import type { ExportTarget, ImportSource } from "./file-link.ts";
 import { FileSocket } from "./file-socket.ts";
-import { Contents, Ending } from "./format.ts";
+import { Contents, Ending, layersInFile } from "./format.ts";
 import { importFile } from "./import-run.ts";
 
 export type SeedingDeps = ExportDeps &
@@ -232,7 +232,17 @@ export class Seeding implements SeedingSide {
       );
     if (point.atMs < ending.atMs || record?.arriving !== undefined) return false;
     const changes = (await metadata.vbds.list(domain.id)).map((vbd) => changeOf(vbd).catch(messageOf));
-    return (await Promise.all(changes)).every((change) => change === undefined);
+    return (await Promise.all(changes)).every((change) => change === undefined) && this.#isIntact(domain);
+  }
+
+  /** Whether the replica has no blocks that are marked as damaged, and has all the layers that the file would bring. */
+  async #isIntact(domain: Contents["domain"]): Promise<boolean> {
+    const { layers, vbds } = this.#deps.domains;
+    if ((await vbds.sums.damagedBytes(domain.id)) > 0) return false;
+    const inFile = layersInFile(domain).map(layerName);
+    for (const placed of await layers.neededBy(domain))
+      if (inFile.includes(layerName(placed.layer)) && !(await layers.store.has(placed))) return false;
+    return true;
   }
 
   async #over<T>(socket: string, work: (link: FileSocket) => Promise<T>): Promise<T> {

@@ -4,9 +4,12 @@
  */
 
 import { existsSync } from "node:fs";
+import { stat } from "node:fs/promises";
 import { messageOf } from "../../../protocol/errors.ts";
 import { layerName, layersOf, type UsedLayer, useOf } from "../../../protocol/layers.ts";
 import type { ReadPace } from "../../../storage/blocks/layer-file.ts";
+import { unlessMissing } from "../../../storage/files/missing.ts";
+import type { Metadata } from "../../../storage/metadata/metadata.ts";
 import type { LayeredDomain } from "../domains/layers/host-layers.ts";
 import type { Placed } from "../domains/layers/layer-store.ts";
 import { type FetchingDeps, fetchLayer } from "./layer-fetch.ts";
@@ -24,8 +27,9 @@ export type LayerCheck = {
 /** `hosts`: the hosts that may have sound layers, in the order in which they are asked. */
 export type LayerCheckRequest = ReadPace & { hosts: readonly string[]; signal: AbortSignal };
 
+/** Throws if a layer is missing together with its disk's file. */
 export async function checkLayers(
-  deps: FetchingDeps,
+  deps: FetchingDeps & { metadata: Pick<Metadata, "vbds"> },
   domain: LayeredDomain,
   request: LayerCheckRequest,
 ): Promise<LayerCheck[]> {
@@ -34,6 +38,12 @@ export async function checkLayers(
   const needed = (await layers.neededBy(domain)).filter(
     ({ layer, path }) => "disk" in layer || existsSync(path),
   );
+  // Their file system may not be mounted, and a mend would then write below its mount point.
+  for (const disk of await deps.metadata.vbds.list(domain.id)) {
+    const own = needed.filter(({ layer }) => "disk" in layer && layer.disk === disk.name);
+    for (const { path } of own)
+      if (!(await stat(path).catch(unlessMissing))) await refuseMissingDisk(disk.path);
+  }
   const checks: LayerCheck[] = [];
   for (const placed of new Map(needed.map((each) => [each.path, each])).values()) {
     const isSound = await layers.store.reread(placed, request);
@@ -49,6 +59,12 @@ export async function checkLayers(
     else checks.push({ ...facts, state: "damaged", reason: usersFileText(path) });
   }
   return checks;
+}
+
+/** Ends a check if the disk's file is missing. The error is a plain one, because a report shows only its message. */
+export async function refuseMissingDisk(path: string): Promise<void> {
+  if (await stat(path).catch(unlessMissing)) return;
+  throw new Error(`${path} is missing; mount its file system or put the file back, and check again`);
 }
 
 async function mend(

@@ -135,8 +135,7 @@ export class PointReception {
     const label = await metadata.replicas.get(domain.id, this.#deps.self);
     const isReplica = isBootable(label);
     const copies = isExpected ? copiesOf(record, domain, { isReplica }) : await this.#examined();
-    if (!this.#isFromFile)
-      await kept.keepIfLost(domain.id, { owner: this.#channel.peer, generation: this.#begin.generation });
+    await kept.keepIfLost(domain.id, { owner: this.#channel.peer, generation: this.#begin.generation });
     const rearrangement = isExpected ? undefined : await Rearrangement.of(this.#deps, known, domain);
     this.#rearrangement = rearrangement;
     let end = isReplica ? wholeOf(copies) : undefined;

@@ -4,7 +4,7 @@
  */
 
 import { existsSync, lstatSync, statSync } from "node:fs";
-import { rmdir } from "node:fs/promises";
+import { rmdir, stat } from "node:fs/promises";
 import { basename, dirname, join } from "node:path";
 import { toType } from "../../../../protocol/command-text.ts";
 import {
@@ -23,6 +23,7 @@ import type { DomainDescription } from "../../../../protocol/messages.ts";
 import { partOf, type ReadPace } from "../../../../storage/blocks/layer-file.ts";
 import { readQcow2Header } from "../../../../storage/blocks/qcow2-header.ts";
 import { lastNodeOf, nodeOfPath } from "../../../../storage/files/file-identity.ts";
+import { unlessMissing } from "../../../../storage/files/missing.ts";
 import type { Metadata } from "../../../../storage/metadata/metadata.ts";
 import type { VbdRecord } from "../../../../storage/metadata/records.ts";
 import { NodeError } from "../../../errors/errors.ts";
@@ -286,7 +287,14 @@ export class HostLayers {
    */
   async release(domain: LayeredDomain, disks: readonly DiskFile[], { isAll = true } = {}): Promise<string[]> {
     if (layersOf(domain).length === 0) return [];
-    const lines = await this.giveBack(domain, disks);
+    // A missing overlay may be on a file system that is not mounted. It needs its layers when it is back.
+    const missing: DiskFile[] = [];
+    for (const disk of disks.filter(({ name }) => diskLayersOf(domain, name).length > 0))
+      if (!(await stat(disk.path).catch(unlessMissing))) missing.push(disk);
+    const present = disks.filter((disk) => !missing.includes(disk));
+    const lines = await this.giveBack(domain, present);
+    for (const { path } of missing)
+      lines.push(`${path} is missing, so its header still names Sojourn's base image`);
     const kept: string[] = [];
     for (const placed of await this.neededBy(domain, disks)) {
       const { layer, path } = placed;
@@ -295,7 +303,8 @@ export class HostLayers {
         "disk" in layer
           ? disk !== undefined && namesTop(domain, disk)
           : isAll && (await this.#usesFile(domain, path));
-      if (isUsed && (await this.store.exclusive(path, () => this.store.put(placed)))) kept.push(path);
+      if (disk !== undefined && missing.includes(disk)) kept.push(path);
+      else if (isUsed && (await this.store.exclusive(path, () => this.store.put(placed)))) kept.push(path);
     }
     await this.#notes.change((notes) => {
       notes.released = [...new Set([...notes.released, ...kept])];

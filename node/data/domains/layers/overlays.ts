@@ -124,8 +124,11 @@ export class Overlays {
     const { path } = image;
     const before = this.#notes.now.headers[path];
     if (before === undefined) return undefined;
+    const isThere = statSync(path, { throwIfNoEntry: false }) !== undefined;
+    // The image was released while it was missing, so its header still names the layer.
+    if (!isThere && this.#notes.now.released.includes(join(dirname(path), before.layer))) return undefined;
     let line: string | undefined;
-    if (statSync(path, { throwIfNoEntry: false }) && layerIn(readHead(path)) === before.layer) {
+    if (isThere && layerIn(readHead(path)) === before.layer) {
       try {
         await (isUnchecked ? this.#name(image, before) : this.#restore(image, before));
         line = `${path} names its backing file ${before.name} again`;

@@ -219,13 +219,17 @@ describe("a check", () => {
     await start();
     await hosts.rot(alpha, 3);
     beta.limits.freeBytesMin = 2 ** 52;
-    expect(await hosts.checkBeta()).toMatchObject({
-      verdict: "conflict",
-      problem: expect.stringContaining("space"),
-    });
+    const row = await hosts.checkBeta();
+    expect(row).toMatchObject({ verdict: "conflict", problem: expect.stringContaining("space") });
+    expect.soft(problemsOf(row)).toMatchObject([{ remedy: expect.stringMatching(/^make space on beta/) }]);
     beta.limits.freeBytesMin = 1;
     await hosts.point();
     expect(byteOf(beta, 3)).toBe(8);
+    await hosts.turnOff();
+    await expect(resolve("put-back")).rejects.toThrow(/stays open.*4KiB of root, at byte 12288/);
+    await hosts.point();
+    await hosts.check();
+    expect(await resolve("put-back")).toMatchObject({ resolvedBytes: BLOCK });
   });
 
   test("finds all of a live disk that was replaced unnoticed", async () => {

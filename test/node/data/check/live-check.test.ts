@@ -1,7 +1,7 @@
 /** Tests the check of live disks, and that comparisons spare sound blocks. */
 
 import { randomBytes } from "node:crypto";
-import { writeFileSync } from "node:fs";
+import { renameSync, utimesSync, writeFileSync } from "node:fs";
 import { afterEach, beforeEach, expect, test } from "vitest";
 import type { CopyCheck } from "../../../../node/contract/api.ts";
 import { problemsOf } from "../../../../node/contract/check-words.ts";
@@ -93,6 +93,25 @@ test("damage that no host can mend stays urgent, also when the guest overwrites 
   expect(problemsOf(await checkLive())).toMatchObject([{ isUrgent: true }, { isUrgent: true }]);
   await checks.resolve(ID, "accept");
   expect(await checkLive()).toMatchObject({ verdict: "sound" });
+});
+
+test("a disk that is missing, or whose writes are unknown, keeps its damage marks", async () => {
+  const { domains, paths } = hosts.alpha;
+  for (const host of [hosts.alpha, hosts.beta]) await hosts.rot(host, 7);
+  await arrive();
+  await hosts.turnOff();
+  const path = paths.vbdFile(ID, "root");
+  renameSync(path, `${path}.away`);
+  const rows = await hosts.check();
+  renameSync(`${path}.away`, path);
+  const missing = { problem: expect.stringContaining(`${path} is missing`) };
+  expect(rows).toMatchObject([missing, missing]);
+  expect(await domains.vbds.sums.damagedBytes(ID)).toBe(4096);
+  utimesSync(path, 1, 1);
+  expect((await checkLive()).findings).toMatchObject([{ kind: "damaged", bytes: 4096 }]);
+  expect(await domains.vbds.sums.damagedBytes(ID)).toBe(4096);
+  await checks.resolve(ID, "accept");
+  expect(problemsOf(await checkLive())).toEqual([]);
 });
 
 test("the next daemon goes on with the check after an arrival", async () => {

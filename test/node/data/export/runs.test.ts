@@ -6,10 +6,11 @@ import { afterEach, beforeEach, expect, test } from "vitest";
 import { FileReader } from "../../../../node/archive/export/file-reader.ts";
 import { FileWriter } from "../../../../node/archive/export/file-writer.ts";
 import { type ExportDeps, ExportRun } from "../../../../node/data/export/export-run.ts";
-import type { ImportSource } from "../../../../node/data/export/file-link.ts";
+import { type ImportSource, offerFile } from "../../../../node/data/export/file-link.ts";
 import { importFile } from "../../../../node/data/export/import-run.ts";
 import { KeptPoints } from "../../../../node/data/replication/kept-points.ts";
 import { stoppedDisks } from "../../../../node/data/snapshot/disks.ts";
+import { CheckedHosts } from "../check/checked-hosts.ts";
 import { ID, TwoHosts } from "../replication/two-hosts.ts";
 
 let hosts: TwoHosts;
@@ -40,7 +41,8 @@ async function exportDomain(
   const contents = {
     source: "alpha",
     sourceName: "alpha",
-    generation: 3,
+    cluster: "c1",
+    generation: domain.generation,
     domain: alpha.domains.describe(domain),
   };
   const writer = await FileWriter.open(path, { isEncrypted: false, passphrase: async () => "", onProgress });
@@ -77,7 +79,11 @@ async function exportDomain(
   }
 }
 
-async function importIt({ isSalvage = false, beforeNext = async (): Promise<void> => {} } = {}) {
+async function importIt({
+  isSalvage = false,
+  hasLayers = true,
+  beforeNext = async (): Promise<void> => {},
+} = {}) {
   const reader = await FileReader.open(path, { isSalvage, passphrase: async () => "" });
   const file: ImportSource = {
     describe: () => reader.describe(),
@@ -87,8 +93,22 @@ async function importIt({ isSalvage = false, beforeNext = async (): Promise<void
   return importFile(hosts.points, {
     ...(await reader.describe()),
     file,
-    takeLayers: async () => true,
+    takeLayers: async () => hasLayers,
   }).finally(() => reader.close());
+}
+
+/** Imports as the command does, with the checks that come first. */
+async function importAsCommand() {
+  const { seeding } = hosts.beta.parts;
+  const reader = await FileReader.open(path, { isSalvage: false, passphrase: async () => "" });
+  const socket = await seeding.listen();
+  const disconnect = offerFile(socket, reader);
+  try {
+    return await seeding.import(socket, { file: path, cluster: "c1" });
+  } finally {
+    disconnect();
+    await reader.close();
+  }
 }
 
 /** Lets an import fail when it has handed on the file's only record of blocks. */
@@ -196,6 +216,37 @@ test("a salvaged file makes no whole copy, and a point sends only the damaged pi
   expect(await new KeptPoints(hosts.beta.parts).goBackToWhole(ID)).toBeUndefined();
   expect(await hosts.send()).toBe(3);
   expectCopy();
+});
+
+test("a second import of a file mends the blocks that are marked as damaged", async () => {
+  const { domains, metadata } = hosts.beta;
+  await exportDomain();
+  await importAsCommand();
+  const vbd = (await metadata.vbds.get(ID, "root"))!;
+  const sums = await domains.vbds.sums.edit(ID);
+  sums.of(vbd).damaged.add(1);
+  await sums.store().finally(() => sums.close());
+  await CheckedHosts.prototype.rot(hosts.beta, 1);
+  expect((await importAsCommand()).writtenBytes).toBeGreaterThan(0);
+  expectCopy();
+  expect(await domains.vbds.sums.damagedBytes(ID)).toBe(0);
+});
+
+test("the import of an intact file fails if a layer has come out wrong", async () => {
+  await exportDomain();
+  await expect(importIt({ hasLayers: false })).rejects.toThrow("run the import again");
+  expect(await importIt()).toMatchObject({ isWhole: true });
+});
+
+test("an import keeps a point whose writes a failover has lost", async () => {
+  const { alpha, beta } = hosts;
+  await hosts.send();
+  await hosts.write(0, 1, 80);
+  await alpha.metadata.journal.commit({ domain: { ...(await alpha.domains.mine(ID)), generation: 4 } });
+  await exportDomain();
+  beta.parts.control.isPointLost = async () => true;
+  await importIt();
+  expect((await beta.metadata.keptPoints.get(ID))?.older).toMatchObject([{ isLaterState: true }]);
 });
 
 test("the export of a domain that is off fails if another program writes to a disk", async () => {

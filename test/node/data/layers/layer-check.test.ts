@@ -1,7 +1,16 @@
 /** Tests that silent damage of a layer is found by a check and by each use, and is mended with a new file. */
 
 import { randomBytes, randomUUID } from "node:crypto";
-import { mkdirSync, mkdtempSync, readFileSync, rmSync, truncateSync, writeFileSync } from "node:fs";
+import {
+  existsSync,
+  mkdirSync,
+  mkdtempSync,
+  readFileSync,
+  renameSync,
+  rmSync,
+  truncateSync,
+  writeFileSync,
+} from "node:fs";
 import { tmpdir } from "node:os";
 import { dirname, join } from "node:path";
 import { afterEach, beforeEach, describe, expect, it } from "vitest";
@@ -135,6 +144,12 @@ describe.skipIf(!isInstalled("qemu-img"))("a damaged base image", () => {
     flipBit(base, 7);
     expect(await alpha.check(web)).toMatchObject([{ state: "sound" }]);
     expect(await alpha.layers.checked(web)).toBe(web.config);
+  });
+
+  it("is not mended below the mount point of a disk that is missing too", async () => {
+    renameSync(join(folder, "web"), join(folder, "unmounted"));
+    await expect(alpha.check(web)).rejects.toThrow("top.qcow2 is missing; mount");
+    expect(existsSync(join(folder, "web"))).toBe(false);
   });
 
   it("is blamed on its own host when it is sent", async () => {

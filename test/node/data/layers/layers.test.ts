@@ -128,6 +128,23 @@ describe.skipIf(!isInstalled("qemu-img"))("taking over an overlay", () => {
     expect(sha256Of(readChain(top)[0]!.path)).toBe(layersOf(record)[0]!.sha256);
   });
 
+  it("keeps the layer and the old name of an overlay that is missing at `release`", async () => {
+    const top = overlay("top.qcow2");
+    const disks = [{ name: "root", path: top }];
+    const record = await alpha.takeOver(top);
+    const away = join(folder, "away.qcow2");
+    renameSync(top, away);
+    expect
+      .soft(await alpha.layers.release(record, disks))
+      .toEqual([expect.stringContaining(`${top} is missing`), expect.stringContaining("will not delete")]);
+    await alpha.layers.giveBack(record, disks);
+    await alpha.purge(record);
+    renameSync(away, top);
+    qemuImg("compare", "-f", "qcow2", "-F", "raw", top, base);
+    await alpha.layers.release(await alpha.takeOver(top), disks);
+    expect(backingOf(top)?.name).toBe(base);
+  });
+
   it("forgets the layers of a disk that has become one file", async () => {
     const top = overlay("top.qcow2");
     const record = await alpha.takeOver(top);
