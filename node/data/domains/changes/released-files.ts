@@ -41,7 +41,8 @@ function isOther(place: string, from: string): boolean {
  * interruption cannot lose the file.
  */
 export async function nameAlso(from: string, to: string): Promise<void> {
-  if (from === to || nodeOfPath(from) === nodeOfPath(to)) return;
+  const node = nodeOfPath(from);
+  if (from === to || (node !== undefined && node === nodeOfPath(to))) return;
   await mkdir(dirname(to), { recursive: true, mode: 0o700 });
   await link(from, to);
 }

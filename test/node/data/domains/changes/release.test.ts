@@ -1,4 +1,5 @@
 import { execSync, spawn } from "node:child_process";
+import { randomUUID } from "node:crypto";
 import {
   existsSync,
   mkdirSync,
@@ -14,6 +15,7 @@ import { afterEach, beforeEach, expect, onTestFinished, test, vi } from "vitest"
 import { hostPaths } from "../../../../../node/config/host-paths.ts";
 import { NbdAttachment } from "../../../../../node/data/attachment/nbd-attachment.ts";
 import { releaseDomain } from "../../../../../node/data/domains/changes/release.ts";
+import { nameAlso } from "../../../../../node/data/domains/changes/released-files.ts";
 import { HostDomains } from "../../../../../node/data/domains/host-domains.ts";
 import type { Hypervisor } from "../../../../../node/hypervisors/hypervisor.ts";
 import { QemuHypervisor } from "../../../../../node/hypervisors/qemu/qemu-hypervisor.ts";
@@ -224,4 +226,10 @@ test("a test guest cannot be released, because no other program can run it", asy
     remedy: expect.stringContaining("--purge --only-copy"),
   });
   expect(existsSync(ours)).toBe(true);
+});
+
+test("a file that is missing gets no second name", async () => {
+  await expect(nameAlso(join(tmpdir(), randomUUID()), join(tmpdir(), randomUUID()))).rejects.toThrow(
+    "ENOENT",
+  );
 });
