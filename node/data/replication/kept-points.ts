@@ -246,6 +246,7 @@ export class KeptPoints {
     if (whole === undefined || known === undefined || (await this.#isPromised(domain))) return undefined;
     await restoreFormerCopies(this.#deps, domain);
     const vbds = withFormats(known, await domains.vbds.vbdsOf(known));
+    await domains.vbds.gate.refuseUnmounted(vbds);
     const held = await domains.vbds.gate.open(vbds.filter(({ path }) => isPresent(path)));
     try {
       await this.#undoPoint(known, { ...record, whole, arriving: record.arriving }, { vbds, held });

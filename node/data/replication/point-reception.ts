@@ -126,6 +126,10 @@ export class PointReception {
     // Do not leave this to `#examined`: if this host is fenced until then, its last state would get no undo log.
     if (known?.owner === this.#deps.self) throw ownedHere(known, this.#deps.hostName);
     await restoreFormerCopies(this.#deps, domain.id);
+    const stored = await metadata.vbds.list(domain.id);
+    await this.#deps.domains.vbds.gate.refuseUnmounted(
+      stored.filter(({ name }) => domain.vbds.some((vbd) => vbd.name === name)),
+    );
     await forgetForeignPaths(this.#deps, domain.id);
     const { record, isTouched } = await this.#presentRecord(known);
     const isOwn = record !== undefined && !isTouched && this.#isOwn(record, known);

@@ -60,8 +60,8 @@ type Place = { vbd: VbdDescription; record: VbdRecord | undefined; path: string 
 /**
  * Returns which copy of each disk this host has. Throws if the VM cannot come: NETWORK_NOT_ALLOWED, NOT_OWNER,
  * HYPERVISOR_BAD_SPEC, HYPERVISOR_PROCESS_FAILED, OWNERSHIP_UNPROVED, VBD_SIZE_MISMATCH, VBD_BUSY, DESTINATION_FULL,
- * DESTINATION_MEMORY. `bytesNeeded`: the space that the disks take at the source, from which the space of copies that
- * are here already is subtracted.
+ * DESTINATION_MEMORY, FILE_UNUSABLE. `bytesNeeded`: the space that the disks take at the source, from which the space
+ * of copies that are here already is subtracted.
  */
 export async function examineCopies(deps: CopiesDeps, arrival: Arrival): Promise<ExaminedCopies> {
   const { domain, generation, source, isOff, hypervisor } = arrival;
@@ -112,6 +112,7 @@ async function examineFiles(
     // A path that leads to other data is forgotten before anything is written: see `forgetForeignPaths`.
     const record = found && (await gate.examine(found)).foreign === undefined ? found : undefined;
     const path = await placeOf({ hypervisor, paths }, domain, { ...vbd, known: record?.path });
+    await gate.refuseUnmounted([{ domain: domain.id, name: vbd.name, path }]);
     places.push({ vbd, record, path });
   }
   const folder = hypervisor.manager && dirname(hypervisor.manager.arrivingFile(domain.id, ""));

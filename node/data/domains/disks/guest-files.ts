@@ -67,9 +67,11 @@ export class GuestFiles implements GuestBond {
     return this.held.some(({ isDisplaced }) => isDisplaced);
   }
 
-  /** True if a file would be lost with the guest. */
+  /** True if a file would be lost with the guest: it is deleted, or a mount hides it. */
   get hasDeleted(): boolean {
-    return this.held.some(({ link }) => statSync(link, { throwIfNoEntry: false })?.nlink === 0);
+    return this.held.some(
+      ({ link }) => statSync(link, { throwIfNoEntry: false })?.nlink === 0 || isHidden(link),
+    );
   }
 
   /** False if the guest has closed a displaced file. Its QEMU has then opened the path anew. */
@@ -185,11 +187,19 @@ function isAsNoted(path: string, note: Note | undefined): boolean {
 
 /** Returns the link to a deleted file that had this path. */
 function deletedAs(path: string, links: readonly string[]): string | undefined {
-  const real = fileIdOf(path) === undefined ? path : realpathSync(path);
+  const real = quietly(() => realpathSync(path)) ?? path;
   return links.find((link) => {
     const { name, isDeleted } = nameOfLink(link);
     return isDeleted && name === real;
   });
+}
+
+/** True if the linked file is not deleted, but its name no longer leads to it: a mount has come or gone. */
+function isHidden(link: string): boolean {
+  const { name, isDeleted } = nameOfLink(link);
+  const [used, named] = [link, name].map((way) => fileIdOf(way));
+  // Leave out devices: libvirt gives its QEMU a /dev of its own.
+  return !isDeleted && used !== named && used?.startsWith("file ") === true;
 }
 
 function readNote(notePath: string): Note | undefined {
@@ -207,21 +217,23 @@ function readNote(notePath: string): Note | undefined {
  */
 function displacedError(domain: Domain, path: string, link?: string): NodeError {
   const { name } = domain.record;
-  const { uses, keep } = fateOf(domain, path, link);
+  const { uses, keep, mayBeOlder } = fateOf(domain, path, link);
   const remedy =
-    fileIdOf(path) === undefined ? keep : `${keep}; to boot from the new file instead, ${restartOf(name)}`;
+    mayBeOlder || fileIdOf(path) === undefined
+      ? keep
+      : `${keep}; to boot from the new file instead, ${restartOf(name)}`;
   return new NodeError("VBD_REPLACED", { domain: name, path, uses, remedy });
 }
 
-/** Returns what the guest uses, and how to keep that. */
+/** Returns what the guest uses, and how to keep that. `mayBeOlder`: the file at the path may be outdated. */
 function fateOf(
   { record: { name, config }, hypervisor }: Domain,
   path: string,
   link: string | undefined,
-): { uses: string; keep: string } {
+): { uses: string; keep: string; mayBeOlder?: true } {
   if (link === undefined) return { uses: "another file", keep: `move the guest's file back to ${path}` };
   const { name: now, isDeleted } = nameOfLink(link);
-  if (!isDeleted) {
+  if (!isDeleted && !isHidden(link)) {
     const isLink =
       lstatSync(path, { throwIfNoEntry: false })?.isSymbolicLink() ||
       statSync(link, { throwIfNoEntry: false })?.isBlockDevice();
@@ -233,7 +245,9 @@ function fateOf(
     hypervisor.manager === undefined
       ? `${toType`sojourn migrate ${name} HOST`} or ${toType`sojourn backup ${name} --to FOLDER`} saves the guest's disk`
       : `to keep the guest's disk, ${toType`virsh suspend ${hypervisor.manager.uuidOf(config)}`}, ${copy}, ${restartOf(name)}`;
-  return { uses: "a deleted file, which is lost when the guest ends", keep };
+  if (isDeleted) return { uses: "a deleted file, which is lost when the guest ends", keep };
+  const uses = "a file that a mount or unmount has hidden; a file that is visible there may be older";
+  return { uses, keep, mayBeOlder: true };
 }
 
 function restartOf(name: string): string {

@@ -30,8 +30,12 @@ export type FileNote = z.infer<typeof FileNote>;
 /** A path that was found to lead to other data. `forgottenAtMs`: since then, the disk's record names another path. */
 const LostPath = z.object({ disk: z.string(), reason: z.string(), forgottenAtMs: z.number().optional() });
 
-/** Both are keyed by path. */
-const Notes = z.object({ files: z.record(z.string(), FileNote), lost: z.record(z.string(), LostPath) });
+/** All are keyed by path. `mounts`: see `file-mounts.ts`; it also has files in the data folder. */
+const Notes = z.object({
+  files: z.record(z.string(), FileNote),
+  lost: z.record(z.string(), LostPath),
+  mounts: z.record(z.string(), z.string()).optional(),
+});
 type Notes = z.infer<typeof Notes>;
 
 export class FileNotes {

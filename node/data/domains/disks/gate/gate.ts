@@ -8,6 +8,7 @@
 
 import { randomInt } from "node:crypto";
 import { rename, rm, stat } from "node:fs/promises";
+import { dirname } from "node:path";
 import { toType } from "../../../../../protocol/command-text.ts";
 import { messageOf, quietly } from "../../../../../protocol/errors.ts";
 import { FileBlockStore } from "../../../../../storage/blocks/file-block-store.ts";
@@ -15,7 +16,7 @@ import { syncDirectoryOf } from "../../../../../storage/files/byte-file.ts";
 import type { FileIdentity } from "../../../../../storage/files/file-identity.ts";
 import { hangs } from "../../../../../storage/files/hanging-disks.ts";
 import { fileIdOf } from "../../../../../storage/files/held-file.ts";
-import { isMissing, isPresent } from "../../../../../storage/files/missing.ts";
+import { isMissing, isPresent, unlessMissing } from "../../../../../storage/files/missing.ts";
 import { WritableFile } from "../../../../../storage/files/writable-file.ts";
 import type { OpenUndoLogs } from "../../../../../storage/logs/open-undo-logs.ts";
 import { presentPoint } from "../../../../../storage/metadata/point-repository.ts";
@@ -28,6 +29,7 @@ import { allowWritesAt } from "../../../../hypervisors/read-only-volumes.ts";
 import type { DataDeps } from "../../../deps.ts";
 import type { HostSums } from "../host-sums.ts";
 import { refuseOpenElsewhere } from "../vbd-users.ts";
+import { FileMounts } from "./file-mounts.ts";
 import { type FileNote, FileNotes } from "./file-notes.ts";
 import { refuseUsed, type UsersDeps } from "./file-users.ts";
 import { type Copy, isInDataFolder, isOwnFile, storeOf, volumeNameOf } from "./own-copies.ts";
@@ -73,6 +75,7 @@ const FORGOTTEN_SHOWN_MS = 7 * 24 * 3_600_000;
 export class Gate {
   readonly #deps: GateDeps;
   readonly #notes: FileNotes;
+  readonly #mounts: FileMounts;
   readonly #turns = new KeyedLock();
   /** By path: the files outside the data folder that this process or its guests write to, each with its `fileIdOf`. */
   readonly #inUse = new Map<string, { domain: string; id: string }>();
@@ -81,6 +84,7 @@ export class Gate {
   constructor(deps: GateDeps) {
     this.#deps = deps;
     this.#notes = new FileNotes(deps.paths, deps.log);
+    this.#mounts = new FileMounts(deps.paths, this.#notes);
   }
 
   // The next methods only ask.
@@ -113,6 +117,23 @@ export class Gate {
     for (const disk of await devicesAmong(disks)) {
       const { foreign, mayBeOwnWrites } = await this.examine(disk);
       if (foreign !== undefined && !mayBeOwnWrites) throw await this.#refusal(disk, foreign);
+    }
+  }
+
+  /** Call this before a missing copy counts as deleted. Throws FILE_UNUSABLE if its file system is not mounted. */
+  async refuseUnmounted(copies: readonly Copy[]): Promise<void> {
+    for (const copy of copies) {
+      const mount = await this.#mounts.missingFor(copy);
+      if (mount === undefined) continue;
+      const { domain, path } = copy;
+      const { hostName } = this.#deps;
+      const purge = toType`sojourn destroy ${domain} --purge`;
+      const remedy = `mount it; if it is gone for good, remove any line for it from /etc/fstab, and let ${purge} on ${hostName} drop the VM's replica and recovery points there`;
+      throw new NodeError("FILE_UNUSABLE", {
+        path,
+        reason: `${mount} is not mounted on ${hostName}`,
+        remedy,
+      });
     }
   }
 
@@ -159,6 +180,7 @@ export class Gate {
         // Hold the file first, so that the examined file is the one that changes.
         files.push(new WritableFile(disk.path));
         await this.#admit(disk, files.at(-1)!, options);
+        await this.#noteMount(disk);
       }
     } catch (error) {
       for (const file of files) file.close();
@@ -184,13 +206,26 @@ export class Gate {
 
   /** Creates a copy that reads as zeroes. Store its record first: a volume without a record is never used or deleted. */
   async create(copy: Copy & { sizeBytes: number }): Promise<void> {
-    const { path, sizeBytes } = copy;
+    const { domain, path, sizeBytes } = copy;
     const store = storeOf(this.#deps.hypervisors.values(), copy);
     // An inactive volume must keep its note, or it counts as foreign when it is active again.
     await store?.refuseInactive(volumeNameOf(copy));
+    await this.refuseUnmounted([copy]);
+    if (store === undefined && (await stat(dirname(path)).catch(unlessMissing)) === undefined) {
+      const remedy = `mount or create ${dirname(path)} on ${this.#deps.hostName}`;
+      throw new NodeError("FILE_UNUSABLE", { path, reason: "its folder does not exist", remedy });
+    }
+    const former = isInDataFolder(this.#deps.paths, copy) ? undefined : this.#notes.of(domain).files[path];
     await this.expect(copy);
-    if (store === undefined) await FileBlockStore.create(path, { sizeBytes }).close();
-    else await store.create(volumeNameOf(copy), sizeBytes);
+    try {
+      if (store === undefined) await FileBlockStore.create(path, { sizeBytes }).close();
+      else await store.create(volumeNameOf(copy), sizeBytes);
+    } catch (error) {
+      // The former file may come back, and only its note identifies it.
+      if (former !== undefined)
+        await this.#store(domain, path, former).catch((cause: unknown) => this.#warnUnnoted(copy, cause));
+      throw error;
+    }
     await this.accept([copy]);
   }
 
@@ -248,6 +283,7 @@ export class Gate {
   async use(disks: readonly (Copy & { link?: string })[]): Promise<void> {
     for (const disk of disks) this.#markUsed(disk, disk.link ?? disk.path);
     for (const { path } of disks) await this.#renew(path);
+    for (const disk of disks) await this.#noteMount(disk);
   }
 
   /** Like `use`, for files that nothing writes to, such as restored ones. */
@@ -283,6 +319,7 @@ export class Gate {
   /** Call this when this host has no record of the VM's disks any more. */
   forgetDomain(domain: string): Promise<void> {
     for (const [path, used] of this.#inUse) if (used.domain === domain) this.#inUse.delete(path);
+    this.#mounts.forget(domain);
     return this.#notes.remove(domain);
   }
 
@@ -447,6 +484,10 @@ export class Gate {
         this.#warnUnnoted({ domain, path }, error);
       }
     });
+  }
+
+  #noteMount(copy: Copy): Promise<void> {
+    return this.#mounts.note(copy).catch((error: unknown) => this.#warnUnnoted(copy, error));
   }
 
   #store(domain: string, path: string, note: FileNote): Promise<void> {

@@ -20,9 +20,11 @@ import {
   GuestFiles,
   locate,
 } from "../../../../../node/data/domains/disks/guest-files.ts";
+import type { NodeError } from "../../../../../node/errors/errors.ts";
 import type { DomainState, Hypervisor } from "../../../../../node/hypervisors/hypervisor.ts";
 import { startTimeOf } from "../../../../../node/system/process-start.ts";
 import { usedPath } from "../../../../../storage/files/held-file.ts";
+import { mayMount } from "../../../../privileges.ts";
 
 const hasLoopDevices = process.getuid?.() === 0 && spawnSync("losetup", ["--find"]).status === 0;
 
@@ -98,6 +100,24 @@ describe("a guest that Sojourn has started", () => {
     await expect(open()).rejects.toMatchObject({ code: "VBD_REPLACED" });
     renameSync(`${path}.old`, path);
     expect(await found()).toBe("first");
+  });
+
+  test.skipIf(!mayMount())("is not told to boot from an older file if a mount hides its own", async () => {
+    const files = await open();
+    expect(files.hasDeleted).toBe(false);
+    execFileSync("mount", ["-t", "tmpfs", "tmpfs", folder]);
+    try {
+      put("older");
+      const [{ message, remedy }] = files.displacements as [NodeError];
+      expect(message).toMatch(/mount.*may be older/);
+      expect(remedy).toContain("sojourn migrate web HOST");
+      expect(remedy).not.toMatch(/mv |sojourn start/);
+      expect(files.hasDeleted).toBe(true);
+    } finally {
+      execFileSync("umount", [folder]);
+    }
+    renameSync(path, `${path}.old`);
+    expect(files.hasDeleted).toBe(false);
   });
 
   test.skipIf(!hasLoopDevices)("can get a loop device on its deleted file", async () => {
