@@ -112,7 +112,7 @@ const STORED = {
   ),
   FILE_UNUSABLE: entry<{ path: string; reason: string; remedy?: string }>(
     1,
-    "A file exists, but Sojourn cannot use it.",
+    "Sojourn cannot use a file, or its file system is not mounted.",
     ({ path, reason }) => `${path} cannot be used: ${reason}`,
     ({ remedy }) =>
       remedy ??
