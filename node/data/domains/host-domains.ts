@@ -485,8 +485,7 @@ export class HostDomains {
     } catch (error) {
       // A guest that runs on keeps its note: it may only be slow, and `undrain` must start it if it ends later.
       const status = await disks.status().catch(() => undefined);
-      if (shutdown.isOvertaken || (status !== undefined && isOff(status.state)))
-        await this.#drained.remove(id);
+      if (shutdown.isOvertaken || (status !== undefined && hasEnded(status))) await this.#drained.remove(id);
       if (!shutdown.isOvertaken) await this.endWindow(id);
       if (!shutdown.isOvertaken) throw error;
     }

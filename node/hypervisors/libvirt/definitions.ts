@@ -63,8 +63,9 @@ export class Definitions {
       const xml = await unlessRefused(this.#libvirt.xml(uuid, { isInactive }), "noDomain");
       if (xml === undefined) return false;
       const paths = disksOf(parseXml(xml)).map(({ path }) => path);
-      const isDiskless = disks.length === 0 && paths.length === 0;
-      if (isDiskless || paths.some((path) => disks.includes(path))) return false;
+      // A volume of an inactive pool has no path, and lost records name no disk. Neither proves another VM.
+      const isUnknown = disks.length === 0 || paths.includes("");
+      if (isUnknown || paths.some((path) => disks.includes(path))) return false;
     }
     return true;
   }

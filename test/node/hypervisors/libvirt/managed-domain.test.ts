@@ -489,6 +489,13 @@ test("a purge of an old copy removes the definition on the copy's former files",
   expect([asked("undefine"), existsSync(variables)]).toEqual([["undefine"], false]);
 });
 
+test("a purge of an old copy removes a definition whose disk has no path now", async () => {
+  await elsewhere.leaves(UUID, [disk]);
+  host.change("dumpxml--inactive", (xml) => xml.replace(disk, ""));
+  await domains.purge({ ...record, generation: 4, owner: "B", state: "away" });
+  expect(asked("undefine")).toEqual(["undefine"]);
+});
+
 test("the file of a first migration that was cancelled can be removed", async () => {
   await metadata.domains.remove(ID, { sync: true });
   await putDisk(disk);
