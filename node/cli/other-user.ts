@@ -3,6 +3,7 @@
 import { existsSync, statSync } from "node:fs";
 import { dirname, join } from "node:path";
 import { toType } from "../../protocol/command-text.ts";
+import { serviceDataFolder } from "../config/service-folder.ts";
 import { defaultDataDir, SYSTEM_DATA_DIR } from "../config/socket-path.ts";
 import { ApiError } from "../errors/control-errors.ts";
 import { userName } from "../system/accounts.ts";
@@ -44,9 +45,9 @@ function othersSocket(
   if (code === "CONTROL_NOT_PERMITTED") return socketPath;
   // A user without a data folder probably means the host's system daemon.
   const isMeant = code === "CONTROL_NO_DAEMON" && !isNamed && !existsSync(defaultDataDir());
-  return isMeant && defaultDataDir() !== systemDir && existsSync(systemDir)
-    ? join(systemDir, "api.sock")
-    : undefined;
+  // Root's default is the service's folder, which may be missing because it is not mounted.
+  const isOwnDefault = [systemDir, serviceDataFolder("/")].includes(defaultDataDir());
+  return isMeant && !isOwnDefault && existsSync(systemDir) ? join(systemDir, "api.sock") : undefined;
 }
 
 /** The owner of the file, or of the nearest folder above it that this user can see. */

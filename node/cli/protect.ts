@@ -153,7 +153,8 @@ async function protect(
  */
 async function restart(client: ControlClient, domain: string, options: ProtectOptions): Promise<Done> {
   const { on } = options;
-  const kept = on === undefined || hasSchedule(options) ? undefined : await keepSchedule(client, domain, on);
+  const kept =
+    on === undefined || hasSchedule(options) ? undefined : await keepSchedule(client, domain, on, options);
   const isChanged = on !== undefined && kept === undefined;
   const { notes = [] } = isChanged ? await protect(client, domain, on, options) : (kept ?? {});
   const changed = await changeRestart(client, domain, options).catch((cause: unknown) => {
@@ -173,6 +174,7 @@ async function keepSchedule(
   client: ControlClient,
   domain: string,
   query: string,
+  { auto }: ProtectOptions,
 ): Promise<Pick<Protected, "notes"> | undefined> {
   const { protection = [] } = await client.call("show", { domain });
   try {
@@ -181,7 +183,8 @@ async function keepSchedule(
     return undefined;
   }
   // The name may belong to a new host by now, which then gets a schedule. Daemons of earlier versions refuse `amends`.
-  return client.call("protect", { domain, host: query, amends: true }).catch((error: unknown) => {
+  const params = { domain, host: query, amends: true, ...(!auto && { isNamed: true as const }) } as const;
+  return client.call("protect", params).catch((error: unknown) => {
     if (nodeErrorOf(error).code !== "CONTROL_BAD_PARAMS") throw error;
     return {};
   });

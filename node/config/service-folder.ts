@@ -1,12 +1,13 @@
 /** Finds the data folder with which systemd starts this host's daemon. */
 
 import { readdirSync } from "node:fs";
-import { join } from "node:path";
+import { join, resolve } from "node:path";
 import { quietly } from "../../protocol/errors.ts";
 import { readHandedText } from "../system/handed-text.ts";
 import { isPackaged, PACKAGED_DATA_FOLDER } from "./package-places.ts";
 
 const UNIT = "/etc/systemd/system/sojourn.service";
+const ESCAPES = /%%|\$\$/g;
 
 /** Returns the folder that the unit in /etc or a drop-in names, or else the package's. Undefined without a service. */
 export function serviceDataFolder(root: string): string | undefined {
@@ -20,8 +21,11 @@ export function namingUnit(root: string): { path: string; dataDir: string; isDro
   for (const path of [UNIT, ...dropIns.toSorted()].toReversed()) {
     const text = quietly(() => readHandedText(join(root, path))) ?? "";
     const [, quoted, plain] = /^ExecStart=.* up (?:.* )?--data-dir[ =](?:"([^"]*)"|(\S+))/m.exec(text) ?? [];
-    const dataDir = (quoted ?? plain)?.replace(/%%|\$\$/g, (pair) => pair[0]!);
-    if (dataDir !== undefined) return { path, dataDir, isDropIn: path !== UNIT };
+    const word = quoted ?? plain;
+    if (word === undefined) continue;
+    // Only systemd can expand a variable or a specifier.
+    if (!word.startsWith("/") || /[$%]/.test(word.replace(ESCAPES, ""))) continue;
+    return { path, dataDir: resolve(word.replace(ESCAPES, (pair) => pair[0]!)), isDropIn: path !== UNIT };
   }
   return undefined;
 }

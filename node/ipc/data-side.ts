@@ -99,6 +99,8 @@ export type ReplicationRequest = {
   everyMs?: number;
   /** If the host has a schedule, the options that are absent here stay as they are. */
   amends?: true;
+  /** With `amends`: the operator has named the host. */
+  isNamed?: true;
   bandwidth?: readonly BandwidthRule[];
   keep?: number;
   quiesce?: true;

@@ -43,7 +43,7 @@ const REMOVE_OURS = `remove_ours() {
  */
 const FIND_DATA_FOLDER = String.raw`unit=${UNIT_FOLDER}/${DAEMON_UNIT}
 data=$(sed -nE 's/^ExecStart=.* up (.* )?--data-dir[ =]("(([^"\\]|\\.)*)"|([^ "]+)).*/\3\5/p' "$unit" "$unit".d/*.conf 2>/dev/null |
-  tail -n 1 | sed -E 's/%%/%/g; s/[$][$]/$/g; s/\\(.)/\1/g')
+  grep -E '^/([^$%]|%%|[$][$])*$' | tail -n 1 | sed -E 's/%%/%/g; s/[$][$]/$/g; s/\\(.)/\1/g')
 [ -n "$data" ] || data=${PACKAGED_DATA_FOLDER}
 `;
 

@@ -55,15 +55,14 @@ export function installedHook(dataDir: string, root: string): HostEntry[] {
   return isOurs && (read === dataDir || hasMoved(read, dataDir, root)) ? [hookEntry(dataDir, root)] : [];
 }
 
-/** Whether the service's present data folder, `from`, was moved or copied to `to`. */
+/** Whether the service's data folder was moved or copied. A drop-in may name the new place already. */
 function hasMoved(from: string, to: string, root: string): boolean {
   const keyIn = (folder: string) => quietly(() => readFileSync(keyFile(join(root, folder)), "hex"));
   const key = keyIn(to);
   // A folder that is not mounted has no key either. A new host's folder must not take over its hook.
   const mayBeNewHost = missingMountOf(from, root) !== undefined && !hasLists(to, root);
-  return (
-    from === serviceDataFolder(root) && key !== undefined && (keyIn(from) ?? key) === key && !mayBeNewHost
-  );
+  const isServices = [from, to].some((folder) => folder === serviceDataFolder(root));
+  return isServices && key !== undefined && (keyIn(from) ?? key) === key && !mayBeNewHost;
 }
 
 function hasLists(dataDir: string, root: string): boolean {

@@ -33,10 +33,14 @@ export const replicationMethods = {
         .literal(true)
         .describe("if the host has a schedule, change only the options that are given")
         .exactOptional(),
+      isNamed: z
+        .literal(true)
+        .describe("with `amends`: the operator has named the host, so it is no stand-in any more")
+        .exactOptional(),
     }),
     /** The current state of the VM's replicas. */
     result: Protected,
-    audited: ["host", "everyMs", "bandwidth", "keep", "quiesce", "amends"],
+    audited: ["host", "everyMs", "bandwidth", "keep", "quiesce", "amends", "isNamed"],
   }),
   /** Ends the replication to `host`, or to all hosts if it is absent. The replicas stay. */
   unprotect: method({

@@ -130,7 +130,7 @@ export class Replication {
    */
   async protect(
     query: string,
-    { name, isUnasked, amends, ...request }: ReplicationRequest,
+    { name, isUnasked, amends, isNamed, ...request }: ReplicationRequest,
   ): Promise<DomainRecord> {
     const { domains, metadata, self, hostName, freezer } = this.#deps;
     const { host } = request;
@@ -165,8 +165,8 @@ export class Replication {
         schedules: [...terms.schedules.filter((each) => each.host !== host), { host, ...more }],
       };
     });
-    // The operator has not named the host of an amended schedule, so a stand-in stays one.
-    if (amended === undefined)
+    // A stand-in stays one until the operator names it.
+    if (amended === undefined || isNamed)
       await changeChoices(this.#deps, domain, (choices) => choices.filter((each) => each.host !== host));
     const { point, state } = (await metadata.replications.list(id)).find((each) => each.host === host) ?? {};
     const record: ScheduledRecord = {

@@ -68,7 +68,7 @@ export class Operator {
     // Damage that changes a file's size, or a sampled block of a disk that lacks sums, looks like another program's write.
     const meetsDamage =
       (this.model.mayMeetDamage && /damaged|truncated|another program/i.test(text)) ||
-      (this.model.spoilt !== undefined && /damaged|in doubt/i.test(text));
+      (this.model.spoilt !== undefined && /damaged|in doubt|no host has kept a copy/i.test(text));
     if (codes.includes(code) || meetsCopy || meetsDamage || (await isExcused?.())) return output;
     const failure = `"${lineOf(step)}" exits with ${code}: ${text.trim()}`;
     const isDiskFull = this.model.full.size > 0 && /space|room|is full/.test(text);

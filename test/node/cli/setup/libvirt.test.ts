@@ -123,6 +123,14 @@ test.each([
   },
 );
 
+test("the hook follows a data folder whose new place a drop-in names", async () => {
+  await setUp("--service", "--libvirt");
+  put(keyFile("/srv/new"), "a key");
+  put("etc/systemd/system/sojourn.service.d/own.conf", "ExecStart=/usr/bin/sojourn up --data-dir /srv/new\n");
+  await setUp("--service", "--data-dir", "/srv/new");
+  expect(hook()).toBe(hookText("/srv/new", MARK));
+});
+
 test("a new host's data folder does not take over the hook of one that is not mounted", async () => {
   await setUp("--service", "--data-dir", "/tank/s");
   const guarded = hookText("/tank/s", MARK, "/tank");

@@ -200,6 +200,10 @@ describe("when a host has the Debian package", () => {
     expect(serviceDataFolder(root)).toBe("/srv/s");
     expect(defaultDataDir({}, root) === "/srv/s").toBe(process.getuid?.() === 0);
     await expect(setUp({ dataDir: "/srv/new" })).rejects.toThrow("override.conf starts the daemon with");
+    put(`${DAEMON_UNIT}.d/override.conf`, text.replace("/srv/s", "/srv/s/"));
+    expect(serviceDataFolder(root)).toBe("/srv/s");
+    put(`${DAEMON_UNIT}.d/override.conf`, text.replace("/srv/s", "/srv/%H"));
+    expect(serviceDataFolder(root)).toBe("/var/lib/sojourn");
   });
 });
 

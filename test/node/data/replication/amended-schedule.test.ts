@@ -1,6 +1,8 @@
 /** `protect --auto` amends a schedule, where `protect --on` replaces it. */
 
 import { expect, test } from "vitest";
+import { changeChoices, choicesOf } from "../../../../node/data/replication/choices.ts";
+import { NO_LOG } from "../../../../node/system/log.ts";
 import { startHosts } from "../data-hosts.ts";
 
 test("an amended schedule keeps the options that are not named, and a replaced one does not", async () => {
@@ -18,4 +20,18 @@ test("an amended schedule keeps the options that are not named, and a replaced o
   expect(await changed({ amends: true, everyMs: 120_000 })).toEqual({ everyMs: 120_000, keep: 3, bandwidth });
   expect(await changed({ amends: true, keep: 2 })).toEqual({ everyMs: 120_000, keep: 2, bandwidth });
   expect(await changed({})).toEqual({ everyMs: 60_000 });
+});
+
+test("a stand-in with an amended schedule stays one, unless the operator has named it", async () => {
+  const { alpha, beta } = await startHosts();
+  const id = await alpha.create();
+  await alpha.protect(id, beta);
+  const { domains, paths, replication } = alpha.parts;
+  const deps = { domains, paths, log: NO_LOG };
+  const record = await domains.mine(id);
+  await changeChoices(deps, record, () => [{ host: "beta", chosen: "alpha", home: "beta" }]);
+  await replication.protect(id, { host: "beta", name: "beta", amends: true });
+  expect(choicesOf(deps, record)).toHaveLength(1);
+  await replication.protect(id, { host: "beta", name: "beta", amends: true, isNamed: true });
+  expect(choicesOf(deps, record)).toEqual([]);
 });

@@ -9,6 +9,7 @@ import { HOSTS, isFast, type Model } from "../model.ts";
 import type { Operator } from "../operator.ts";
 import { command, OWNER, optionOf, type Step, step } from "../steps.ts";
 
+const SCHEDULE_OPTIONS = ["--every", "--bandwidth", "--keep", "--quiesce"];
 /** The operator types the flags' former names, and remedies name today's. */
 const FAILOVER_ON = ["--restart", "--failover"];
 const FAILOVER_OFF = ["--no-restart", "--no-failover"];
@@ -55,10 +56,10 @@ const protect: Action = {
       return step.words.some((word) => FAILOVER_ON.includes(word)) ? adoptSettings(operator) : undefined;
     const isThrottled = step.words.includes("--bandwidth");
     model.choices.chose(on);
-    vm.schedules.set(on, {
-      everySeconds: parseDuration(optionOf(step, "--every") ?? "1m")! / 1000,
-      isThrottled,
-    });
+    const has = (words: readonly string[]): boolean => step.words.some((word) => words.includes(word));
+    const isKept = vm.schedules.has(on) && has([...FAILOVER_ON, ...FAILOVER_OFF]) && !has(SCHEDULE_OPTIONS);
+    const everySeconds = parseDuration(optionOf(step, "--every") ?? "1m")! / 1000;
+    if (!isKept) vm.schedules.set(on, { everySeconds, isThrottled });
     model.wasThrottled ||= isThrottled;
     if (!receivers(operator).includes(on)) return;
     await untilPoint(operator, on, 0);
