@@ -87,8 +87,7 @@ export async function withUpperNodes(client: QmpClient, spec: DomainSpec): Promi
 }
 
 /** Asks an adopted QEMU to quit: its process id is not known. */
-export async function quitAdopted(client: QmpClient | undefined): Promise<void> {
-  if (client === undefined) return;
+export async function quitAdopted(client: QmpClient): Promise<void> {
   const { promise, resolve } = Promise.withResolvers<void>();
   client.onLoss(() => resolve());
   await client.execute("quit").catch(() => undefined);

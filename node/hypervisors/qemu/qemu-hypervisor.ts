@@ -3,7 +3,7 @@
  * state that it cannot find again: every call finds the VM through its folder.
  */
 
-import { symlink } from "node:fs/promises";
+import { rm, symlink } from "node:fs/promises";
 import { messageOf } from "../../../protocol/errors.ts";
 import type { HostDifference } from "../../ipc/data-side.ts";
 import type { Log } from "../../system/log.ts";
@@ -26,6 +26,7 @@ import {
   type VbdAttachment,
 } from "../hypervisor.ts";
 import { KnownEnds } from "../known-ends.ts";
+import { QmpError } from "../qmp/errors.ts";
 import type { QmpClient } from "../qmp/qmp-client.ts";
 import type { QmpConnections, QmpLease } from "../qmp/qmp-connections.ts";
 import { hasPlaceholders } from "../qmp/vbd-nodes.ts";
@@ -105,6 +106,8 @@ export class QemuHypervisor implements Hypervisor, Adoption, Compatibility {
   readonly #onEnd: (domain: string) => void;
   readonly #onResume: (domain: string) => void;
   readonly #leases = new Map<string, Promise<QmpLease>>();
+  /** VMs to whose socket the last attempt to connect failed, although a process may listen there. */
+  readonly #silent = new Set<string>();
   readonly #watched = new WeakSet<QmpClient>();
   /** VMs that this process received and whose QEMU still has placeholders instead of the disks. */
   readonly #incoming = new Map<string, DomainSpec>();
@@ -208,7 +211,7 @@ export class QemuHypervisor implements Hypervisor, Adoption, Compatibility {
       throw badSpec("config", 'the setting "qmp", the socket of the running QEMU, is missing');
     const folder = this.#folder(spec.id);
     await this.#endLeft(folder, spec.id);
-    if ((await this.#connect(folder, spec.id)) !== undefined) {
+    if ((await this.#connect(folder, spec.id)) !== undefined || this.#silent.has(spec.id)) {
       throw new HypervisorError({ code: "HYPERVISOR_DOMAIN_EXISTS", domain: spec.id });
     }
     await folder.create(spec.id, { mode: "boot", spec });
@@ -253,7 +256,9 @@ export class QemuHypervisor implements Hypervisor, Adoption, Compatibility {
 
   async #ask(folder: DomainFolder, id: string): Promise<DomainStatus> {
     const client = await this.#connect(folder, id);
-    return (client && (await statusOf(client, folder).catch(() => undefined))) ?? this.#stateOfDead(folder);
+    return (
+      (client && (await statusOf(client, folder).catch(() => undefined))) ?? this.#stateOfDead(folder, id)
+    );
   }
 
   async suspend(id: string): Promise<void> {
@@ -337,6 +342,8 @@ export class QemuHypervisor implements Hypervisor, Adoption, Compatibility {
     }
     await this.#quit(folder, client);
     folder.writeExit({ state: "shutoff" });
+    // The link to an adopted QEMU's socket would lead to the next QEMU that listens there.
+    if ((await folder.process()) === undefined) await rm(folder.controlPath, { force: true });
   }
 
   async destroy(id: string): Promise<void> {
@@ -392,7 +399,7 @@ export class QemuHypervisor implements Hypervisor, Adoption, Compatibility {
       folder.domain(),
     ]);
     const known = { name: file?.spec.name, memoryBytes: file?.spec.memoryBytes, pid: process?.pid };
-    if (client === undefined) return { ...known, ...(await this.#stateOfDead(folder)) };
+    if (client === undefined) return { ...known, ...(await this.#stateOfDead(folder, id)) };
     const runState = await client.execute("query-status");
     const { major, minor, micro } = client.version;
     return {
@@ -478,15 +485,26 @@ export class QemuHypervisor implements Hypervisor, Adoption, Compatibility {
         const { client } = await lease;
         if (!client.isClosed) return client;
       }
-      lease = this.#qmp.acquire(folder.controlPath);
+      lease = this.#acquire(folder);
       this.#leases.set(id, lease);
       const { client } = await lease;
       this.#watch(id, await lease);
       return client;
-    } catch {
+    } catch (error) {
       if (this.#leases.get(id) === lease) this.#leases.delete(id);
+      if (error instanceof QmpError && error.detail.code === "QMP_UNREACHABLE" && error.detail.isAbsent)
+        this.#silent.delete(id);
+      else this.#silent.add(id);
       return undefined;
     }
+  }
+
+  /** Refuses to connect to the socket of an adopted QEMU that was stopped: another QEMU may listen there now. */
+  async #acquire(folder: DomainFolder): Promise<QmpLease> {
+    const path = folder.controlPath;
+    if ((await folder.exit()) !== undefined && (await folder.process()) === undefined)
+      throw new QmpError({ code: "QMP_UNREACHABLE", path, reason: "its QEMU was stopped", isAbsent: true });
+    return this.#qmp.acquire(path);
   }
 
   /**
@@ -504,6 +522,7 @@ export class QemuHypervisor implements Hypervisor, Adoption, Compatibility {
   }
 
   #watch(id: string, { client, release }: QmpLease): void {
+    this.#silent.delete(id);
     client.onLoss(() => release());
     if (this.#watched.has(client)) return;
     this.#watched.add(client);
@@ -519,14 +538,27 @@ export class QemuHypervisor implements Hypervisor, Adoption, Compatibility {
     client.onLoss(() => this.#onEnd(id));
   }
 
-  async #stateOfDead(folder: DomainFolder): Promise<DomainStatus> {
-    return (await this.#ends.read(folder)) ?? stateOfSilent(folder);
+  async #stateOfDead(folder: DomainFolder, id: string): Promise<DomainStatus> {
+    return (await this.#ends.read(folder)) ?? stateOfSilent(folder, this.#silent.has(id));
   }
 
   /** Asks QEMU to quit, so that it flushes its data, and waits until it has ended. */
   async #quit(folder: DomainFolder, client: QmpClient): Promise<void> {
     await client.execute("quit").catch(() => undefined);
     await folder.awaitDeath();
+  }
+
+  /** Throws HYPERVISOR_PROCESS_FAILED if the QEMU does not answer: its process id is not known. */
+  async #quitAdopted(folder: DomainFolder, id: string): Promise<void> {
+    let client = await this.#connect(folder, id);
+    // Try twice: a QEMU that is just exiting accepts a connection, and then drops it.
+    if (this.#silent.has(id)) client ??= await this.#connect(folder, id);
+    if (client !== undefined) return quitAdopted(client);
+    if (!this.#silent.has(id)) return;
+    const reason =
+      "its QEMU, which another program started, does not answer, so its guest may still be running; " +
+      "end that QEMU by hand, and try again";
+    throw new HypervisorError({ code: "HYPERVISOR_PROCESS_FAILED", reason });
   }
 
   async #kill(folder: DomainFolder, id: string): Promise<void> {
@@ -536,7 +568,7 @@ export class QemuHypervisor implements Hypervisor, Adoption, Compatibility {
     this.#ready.delete(id);
     this.#resetFaults.forget(folder);
     const file = await folder.process();
-    if (file === undefined) await quitAdopted(await this.#connect(folder, id));
+    if (file === undefined) await this.#quitAdopted(folder, id);
     this.#leases.delete(id);
     if (file && isAlive(file)) {
       killQuietly(file.pid);

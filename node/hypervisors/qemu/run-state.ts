@@ -30,14 +30,16 @@ export function stateOf({ status, running }: RunState): DomainStatus {
   return { state: running ? "running" : "suspended", detail: `QEMU calls its state "${status}"` };
 }
 
-/** The state of a VM whose QEMU does not answer, and has not said how it ended. */
-export async function stateOfSilent(folder: DomainFolder): Promise<DomainStatus> {
+/**
+ * The state of a VM whose QEMU does not answer, and has not said how it ended. `mayListen`: a process may still listen
+ * at its socket, which is the only sign of life of an adopted QEMU.
+ */
+export async function stateOfSilent(folder: DomainFolder, mayListen: boolean): Promise<DomainStatus> {
   const file = await folder.process();
   if (!file) {
-    const isAdopted = (await folder.domain()) !== undefined;
-    return isAdopted
-      ? { state: "crashed", detail: "its QEMU, which another program started, has exited" }
-      : { state: "shutoff" };
+    if ((await folder.domain()) === undefined) return { state: "shutoff" };
+    const detail = `its QEMU, which another program started, ${mayListen ? "does not answer" : "has exited"}`;
+    return { state: "crashed", detail, ...(mayListen && { isSilent: true }) };
   }
   const isSilent = isAlive(file);
   const what = isSilent ? "does not answer" : "ended";

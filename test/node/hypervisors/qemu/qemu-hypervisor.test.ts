@@ -1,8 +1,8 @@
 import { type ChildProcess, spawn } from "node:child_process";
 import { once } from "node:events";
-import { mkdir, readFile } from "node:fs/promises";
+import { mkdir, readFile, rm } from "node:fs/promises";
 import { join } from "node:path";
-import { afterEach, beforeEach, describe, expect, it } from "vitest";
+import { afterEach, beforeEach, describe, expect, it, onTestFinished } from "vitest";
 import { DomainFolder } from "../../../../node/hypervisors/domain-folder.ts";
 import type { DomainSpec, Hypervisor } from "../../../../node/hypervisors/hypervisor.ts";
 import { traitsOf } from "../../../../node/hypervisors/kinds.ts";
@@ -153,6 +153,7 @@ describe.skipIf(!canRun)("with QEMU 9 or newer and an assembler", () => {
         mode,
       });
       const child = spawn(QEMU_EXECUTABLE ?? "", args, { stdio: "ignore" });
+      onTestFinished(() => void child.kill("SIGKILL"));
       await vbds.stores[0]!.further(20);
       return { controlPath: folder.controlPath, process: child };
     }
@@ -377,6 +378,41 @@ describe.skipIf(!canRun)("with QEMU 9 or newer and an assembler", () => {
       await client.execute("quit");
       await exited;
       release();
+    });
+
+    it("a new QEMU at the socket of a stopped, adopted one is left alone until it is adopted", async () => {
+      const first = await startTheirs();
+      const exited = once(first.process, "exit");
+      const spec = specOf({ qmp: first.controlPath });
+      await hypervisor.adopt(spec);
+      await hypervisor.shutdown(ID);
+      await exited;
+      expect(await hypervisor.status(ID)).toEqual({ state: "shutoff" });
+      await rm(theirFolder(vbds).path, { recursive: true });
+      await startTheirs();
+      await hypervisor.destroy(ID);
+      await hypervisor.adopt(spec);
+      expect(await hypervisor.status(ID)).toEqual({ state: "running" });
+    });
+
+    it("an adopted QEMU that does not answer has not ended, but one that left only its socket has", async () => {
+      const theirs = await startTheirs();
+      const spec = specOf({ qmp: theirs.controlPath });
+      await hypervisor.adopt(spec);
+      const qmp = new QmpConnections({ greetingTimeoutMs: 200 });
+      const next = new QemuHypervisor({ runDir: join(vbds.dir, "a"), host: hostOptions(vbds), qmp });
+      theirs.process.kill("SIGSTOP");
+      try {
+        await expect(next.destroy(ID)).rejects.toThrow("end that QEMU by hand");
+        await expect(next.adopt(spec)).rejects.toMatchObject({ code: "HYPERVISOR_DOMAIN_EXISTS" });
+        expect(await next.status(ID)).toMatchObject({ state: "crashed", isSilent: true });
+      } finally {
+        theirs.process.kill("SIGKILL");
+        await once(theirs.process, "exit");
+      }
+      expect(await next.status(ID)).toEqual({ state: "crashed", detail: expect.stringContaining("exited") });
+      await next.destroy(ID);
+      expect(await next.status(ID)).toEqual({ state: "shutoff" });
     });
 
     it("a QEMU domain cannot be taken over from a socket where no QEMU answers", async () => {
