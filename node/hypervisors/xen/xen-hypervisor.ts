@@ -97,6 +97,8 @@ const SHUTDOWN_TIMEOUT_MS = 120_000;
 const SHUTDOWN_POLL_MS = 500;
 /** While a migration has a frozen guest, shutdown handling is postponed in steps of this length. */
 const AFTER_FREEZE_MS = 2_000;
+/** Delays before the handling of shutdowns is repeated after a failure. */
+const SHUTDOWN_RETRY = { firstMs: 1_000, maxMs: 30_000 };
 const SUSPENDED_LOOK_MS = 150;
 /** A file in the VM's folder. It exists when the received state is complete. */
 const WHOLE_FILE = "whole";
@@ -145,6 +147,10 @@ export class XenHypervisor implements Hypervisor, Compatibility {
   });
   readonly #endPreference = preferBackEnds(() => this.#domids());
   readonly #turns = new Turns();
+  #retry: NodeJS.Timeout | undefined;
+  /** How many times in a row the handling of shutdowns has failed. */
+  #failures = 0;
+  #isClosed = false;
 
   constructor({ runDir, host, qmp, window, mayJoin, log, onEnd }: XenHypervisorOptions) {
     this.#runDir = runDir;
@@ -177,6 +183,8 @@ export class XenHypervisor implements Hypervisor, Compatibility {
 
   /** Stops the background checks; the VMs run on. */
   close(): void {
+    this.#isClosed = true;
+    clearTimeout(this.#retry);
     this.#shutdowns.stop();
     this.#endPreference();
   }
@@ -568,15 +576,24 @@ export class XenHypervisor implements Hypervisor, Compatibility {
     for (const [id, memory] of this.#leaving) if (memory.isFreezing) look(id, memory).catch(() => undefined);
   }
 
-  #shutDown(): Promise<void> {
+  /** Tries again after a failure, because xenstore reports each shutdown only once. Never rejects. */
+  async #shutDown(): Promise<void> {
+    let hasFailed = false;
+    const failed = (error: unknown, domain?: string): void => {
+      hasFailed = true;
+      this.#log?.warn("a VM's shutdown could not be handled", { ...(domain && { domain }), error });
+    };
     const handled = this.#turns.run(async () => {
       const domains = await this.#xl.list();
-      for (const domain of domains) await this.#endWithoutXl(domain);
+      for (const domain of domains)
+        await this.#endWithoutXl(domain).catch((error: unknown) => failed(error, domain.uuid));
       endedAmong(this.#connected, domains).forEach(this.#onEnd);
     });
-    return handled.catch((error: unknown) => {
-      this.#log?.warn("a VM's shutdown could not be handled", { error });
-    });
+    await handled.catch(failed);
+    clearTimeout(this.#retry);
+    if (!hasFailed) this.#failures = 0;
+    else if (!this.#isClosed)
+      this.#retry = setTimeout(() => this.#onShutdown(), backOffMs(this.#failures++, SHUTDOWN_RETRY)).unref();
   }
 
   /**

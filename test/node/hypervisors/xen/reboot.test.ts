@@ -4,6 +4,7 @@ import {
   chmodSync,
   closeSync,
   existsSync,
+  mkdirSync,
   mkdtempSync,
   openSync,
   readFileSync,
@@ -122,6 +123,18 @@ describe("if a Xen domain's xl has ended, as it does when the domain is suspende
     expect(await hypervisor.status(SPEC.id)).toEqual({ state: "running" });
     expect(told()).toMatch(/^destroy 7$/m);
     expect(readFileSync(join(domain.path, "xl.cfg"), "utf8")).toContain(`uuid = "${SPEC.id}"`);
+  });
+
+  it("a reboot that cannot begin is tried again, and does not hide the ends of other domains", async () => {
+    const config = join(domain.path, "xl.cfg");
+    mkdirSync(config);
+    isThere("---s--", "1");
+    await Promise.all([hypervisor.status(SPEC.id), hypervisor.status("gone")]);
+    await until(() => ended.includes("gone"));
+    expect(told()).not.toMatch(/destroy/);
+    rmSync(config, { recursive: true });
+    await until(() => told().includes("create"));
+    await until(async () => (await hypervisor.status(SPEC.id)).detail === undefined);
   });
 
   it("a Xen domain reboots with the UUID in its settings, and is found under it", async () => {
