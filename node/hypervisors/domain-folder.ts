@@ -3,7 +3,7 @@
  *
  *   <runDir>/<domain id>/
  *     domain.json   the VM's specification, and whether it was booted or received
- *     process.json  the guest process: its pid, and its start time, because a later process may reuse the pid
+ *     process.json  the guest process: its pid, start time and boot id, because a later process may reuse the pid
  *     exit.json     how the process ended, if it could still write this
  *     control       unix socket on which the process takes commands; each hypervisor has its own protocol
  *     serial        `qemu`: unix socket of the guest's serial console; console.log has its output
@@ -17,6 +17,7 @@ import { mkdir, readFile, rename, rm, writeFile } from "node:fs/promises";
 import { join } from "node:path";
 import { z } from "zod";
 import { quietly } from "../../protocol/errors.ts";
+import { currentBootId } from "../../storage/files/boot-id.ts";
 import { unlessMissing } from "../../storage/files/missing.ts";
 import { startTimeOf } from "../system/process-start.ts";
 import { badSpec, HypervisorError } from "./errors.ts";
@@ -53,6 +54,8 @@ export type DomainFile = { mode: "boot" | "incoming"; spec: DomainSpec };
 const ProcessFile = z.object({
   pid: z.int().positive(),
   startTime: z.string(),
+  /** Start times count from the boot, so they recur. Earlier releases do not store this. */
+  bootId: z.string().exactOptional(),
   /**
    * True if the process runs in a sandbox. It cannot open files in the data folder, and gets their descriptors
    * instead.
@@ -184,7 +187,9 @@ export class DomainFolder {
 
   /** Records which process runs the VM. Called by that process, or by the one that has just started it. */
   writeProcess(pid = process.pid, { isGuarded = false } = {}): void {
-    const file: ProcessFile = { pid, startTime: startTimeOf(pid) ?? "", ...(isGuarded && { isGuarded }) };
+    const startTime = startTimeOf(pid) ?? "";
+    const bootId = quietly(currentBootId);
+    const file: ProcessFile = { pid, startTime, ...(bootId && { bootId }), ...(isGuarded && { isGuarded }) };
     writeFileSync(this.#processPath, JSON.stringify(file));
   }
 
@@ -199,7 +204,9 @@ export class DomainFolder {
 }
 
 export function isAlive(file: ProcessFile): boolean {
-  return startTimeOf(file.pid) === file.startTime;
+  if (startTimeOf(file.pid) !== file.startTime) return false;
+  // If the boot id cannot be read, the guest may still run.
+  return file.bootId === undefined || file.bootId === (quietly(currentBootId) ?? file.bootId);
 }
 
 /** Returns a function that tells whether this process still runs. A later process with the same pid does not count. */

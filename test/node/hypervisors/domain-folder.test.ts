@@ -1,8 +1,8 @@
-import { mkdtemp, rm, writeFile } from "node:fs/promises";
+import { mkdir, mkdtemp, rm, writeFile } from "node:fs/promises";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { expect, onTestFinished, test } from "vitest";
-import { DomainFolder } from "../../../node/hypervisors/domain-folder.ts";
+import { DomainFolder, isAlive } from "../../../node/hypervisors/domain-folder.ts";
 
 test.each([
   ["an empty log", "", ""],
@@ -21,4 +21,16 @@ test.each([
   expect(await folder.lastWords()).toBe(words);
   await writeFile(folder.logPath, `früher\n${log}`);
   expect(await folder.lastWords(Buffer.byteLength("früher\n"))).toBe(words);
+});
+
+test("a process of an earlier boot has ended, even if another one has its pid and start time", async () => {
+  const runDir = await mkdtemp(join(tmpdir(), "sojourn-boot-"));
+  onTestFinished(() => rm(runDir, { recursive: true }));
+  const folder = new DomainFolder({ runDir, id: "web" });
+  await mkdir(folder.path);
+  folder.writeProcess();
+  const file = (await folder.process())!;
+  const { bootId, ...ofEarlierRelease } = file;
+  expect([file, ofEarlierRelease, { ...file, bootId: "earlier" }].map(isAlive)).toEqual([true, true, false]);
+  expect(bootId).toBeDefined();
 });
