@@ -108,8 +108,34 @@ describe.skipIf(libvirtLacks() !== undefined)("libvirt's default network follows
 
     await lab.sojourn("beta", "network", "attach", "virbr0");
     expect(await defaultAt("beta")).toContain("<forward mode='bridge'/>");
+    lab.cluster.sites.ip("beta", ["tuntap add dev tap7 mode tap", "link set tap7 master virbr0"]);
+    for (const verb of ["detach", "remove"])
+      await expect(lab.sojourn("beta", "network", verb, "virbr0")).rejects.toThrow("through tap7");
+    lab.cluster.sites.ip("beta", ["link del tap7"]);
     await lab.sojourn("beta", "network", "detach", "virbr0");
     expect(await interfaces()).not.toContain("virbr0");
     await lab.libvirt.virsh("beta", "net-start default");
+    await lab.sojourn("alpha", "network", "remove", "virbr0");
+  });
+
+  test("`remove` counts a tied host's VMs on the network's own bridge, not those on libvirt's", async () => {
+    const create = () => lab.sojourn("alpha", "network", "create", "office", "--lan", "virbr0");
+    await create();
+    await lab.sojourn("alpha", "network", "remove", "office");
+    await create();
+    await lab.sojourn("alpha", "set", "web", "--nic", "office");
+    for (const host of HOSTS)
+      await expect(lab.sojourn(host, "network", "remove", "office")).rejects.toThrow(
+        "VMs on alpha have a card on it",
+      );
+  });
+
+  test("a gateway's subnet may not contain another member's address", async () => {
+    lab.cluster.sites.ip("beta", ["link add br9 up type bridge", "address add 10.99.0.7/24 dev br9"]);
+    lab.cluster.sites.ip("beta", ["link add wire up master br9 type veth peer name far", "link set far up"]);
+    const create = () => lab.sojourn("alpha", "network", "create", "lab", "--subnet", "10.99.0.0/24");
+    await expect
+      .poll(() => create().catch(String), { timeout: 45_000, interval: 1_000 })
+      .toContain("10.99.0.0/24 contains 10.99.0.7, an address of beta");
   });
 });

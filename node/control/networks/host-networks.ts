@@ -41,6 +41,7 @@ import type { Log } from "../../system/log.ts";
 import { hostSigner } from "../../transport/host-signer.ts";
 import type { Identity } from "../../transport/identity.ts";
 import type { KeyedNetwork } from "../../transport/key-ring.ts";
+import { ipOf } from "../../transport/own-addresses.ts";
 import type { AuditLog } from "../audit/audit-log.ts";
 import type { Cluster } from "../cluster/cluster.ts";
 import type { ClusterView } from "../cluster-view.ts";
@@ -189,6 +190,20 @@ export class HostNetworks {
     return orphanedCards((await this.#usage.read()).cards, {
       bridges,
       taps: this.setup.ports.orphans(bridges),
+    });
+  }
+
+  /** Whether a VM of this host has a card that names the bridge itself, and not a libvirt network. */
+  async hasCardOn(bridge: string): Promise<boolean> {
+    return (await this.#usage.read()).cards.some(({ network }) => network === `bridge:${bridge}`);
+  }
+
+  /** Returns the IPv4 addresses that the other members announce. */
+  memberAddresses(): { host: string; ip: string }[] {
+    const { cluster, gossip } = this.#deps;
+    return cluster.members().flatMap(({ host }) => {
+      const addresses = host === this.#self ? [] : (gossip.membership.view(host)?.addresses ?? []);
+      return addresses.map((address) => ({ host, ip: ipOf(address) ?? "" })).filter(({ ip }) => isIPv4(ip));
     });
   }
 

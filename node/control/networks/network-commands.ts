@@ -18,7 +18,8 @@ import { freeSubnet, overlap } from "../../../protocol/networks/subnets.ts";
 import { NodeError } from "../../errors/errors.ts";
 import { nearestName } from "../../system/nearest-name.ts";
 import { lanAt } from "./host/bridges.ts";
-import { routedSubnets } from "./host/gateway.ts";
+import { guestPortsOn } from "./host/cables.ts";
+import { refuseOverlap, routedSubnets } from "./host/gateway.ts";
 import { Hindered, hindered } from "./host/programs.ts";
 import type { HostNetworks } from "./host-networks.ts";
 import type { OwnRecord } from "./network-records.ts";
@@ -81,12 +82,14 @@ export class NetworkCommands {
           `${toType`sojourn network attach ${otherName}`} joins that network`,
         );
       }
+      if (subnet !== undefined) this.#refuseMembersAddress(name, subnet);
+      const members = networks.memberAddresses().map(({ ip }) => `${ip}/32`);
       const definition: NetworkDefinition = {
         name,
         createdBy: self,
         createdAtMs: Date.now(),
         ...(hosts && { hosts: namedHosts([self, ...hosts]) }),
-        ...(lan === undefined && { subnet: subnet ?? chooseSubnet(all) }),
+        ...(lan === undefined && { subnet: subnet ?? chooseSubnet(all, members) }),
         ...(libvirt !== undefined && { libvirt }),
       };
       const role = lan === undefined ? { gatewaySinceMs: definition.createdAtMs } : { lan };
@@ -134,13 +137,14 @@ export class NetworkCommands {
    * VMs. Throws NETWORK_UNKNOWN, NETWORK_UNCHANGED.
    */
   detach({ name, force = false }: NetworkWish): Promise<void> {
-    const { self } = this.#deps;
+    const { networks, self } = this.#deps;
     const edit = async (own: OwnRecord): Promise<OwnRecord> => {
       const { network, part: tied } = this.#partCalled(name, own);
       const { lan, ...part } = tied;
       if (lan === undefined && part.isAttached && network.definition.libvirt !== undefined) {
         if (part.domains > 0 && !part.obstacle && !force)
           throw hindered("VMs of this host have a card on it", "move them to another host, or add --force");
+        if (!force && networks.setup.owesLibvirt({ ...part, isAttached: false })) refuseGuests(name);
         return withPart(own, { ...part, isAttached: false });
       }
       if (part.isAttached && network.definition.subnet !== undefined)
@@ -159,6 +163,7 @@ export class NetworkCommands {
         const reason = `no other host is attached to the LAN, so the VMs on ${this.#namesOf(losing)} would lose the LAN`;
         throw hindered(reason, "attach another host of the LAN first, or add --force");
       }
+      if (isLast && !force) refuseGuests(name);
       return withPart(own, { ...part, isAttached: false });
     };
     return this.#change(name, edit, { mustWork: false });
@@ -166,18 +171,21 @@ export class NetworkCommands {
 
   /** Removes the network from all hosts. Throws NETWORK_UNKNOWN, NETWORK_UNCHANGED. */
   remove({ name, force = false }: NetworkWish): Promise<void> {
+    const { networks, self } = this.#deps;
     const edit = async (own: OwnRecord): Promise<OwnRecord> => {
       const { network, part } = this.#partCalled(name, own);
       // A VM on a host's own bridge, or on its own libvirt network, does not need the cluster's network.
-      const { libvirt } = network.definition;
+      // Another host's record does not say which of its cards are on libvirt's network, so all of them count.
+      const isOnlyOnLibvirt = part.lan !== undefined && !(await networks.hasCardOn(name));
       const using = network.parts.filter(
-        ({ domains, lan, obstacle }) =>
-          domains > 0 && !obstacle && !(lan && (lan.bridge === name || libvirt)),
+        ({ host, domains, lan, obstacle }) =>
+          domains > 0 && !obstacle && lan?.bridge !== name && !(host === self && isOnlyOnLibvirt),
       );
       if (using.length > 0 && !force) {
         const remedy = "`sojourn set VM --nic MAC=BRIDGE` moves a card elsewhere; --force cuts the VMs off";
         throw hindered(`VMs on ${this.#namesOf(using)} have a card on it`, remedy);
       }
+      if (!force) refuseGuests(name);
       return { ...own, removed: [...own.removed, part.id] };
     };
     return this.#change(name, edit, { mustWork: false });
@@ -251,6 +259,23 @@ export class NetworkCommands {
     }
   }
 
+  /** Refuses a subnet that would hide a member from the gateway's host, which may reach it by the default route. */
+  #refuseMembersAddress(name: string, subnet: string): void {
+    const { networks, nameOf } = this.#deps;
+    const isIn = (range: string | undefined, ip: string): boolean => !!range && overlap(range, `${ip}/32`);
+    // An address in one of the cluster's networks may be that of its bridge.
+    const member = networks
+      .memberAddresses()
+      .find(({ ip }) => isIn(subnet, ip) && !networks.all().some((each) => isIn(each.definition.subnet, ip)));
+    if (member === undefined) return;
+    // If one of this host's own routes overlaps too, name that route.
+    refuseOverlap({ name, subnet });
+    throw hindered(
+      `${subnet} contains ${member.ip}, an address of ${nameOf(member.host)}`,
+      "create the network with another --subnet",
+    );
+  }
+
   #namesOf(parts: readonly { host: string }[]): string {
     return parts
       .map(({ host }) => this.#deps.nameOf(host))
@@ -276,8 +301,22 @@ function freeLan(bridge: string, own: OwnRecord): Lan {
   return lan;
 }
 
-function chooseSubnet(networks: readonly NetworkView[]): string {
-  const taken = [...routedSubnets(), ...networks.flatMap(({ definition }) => definition.subnet ?? [])];
+/** Refuses while guests run on the bridge. Call it after the check of Sojourn's VMs, which has the better remedy. */
+function refuseGuests(bridge: string): void {
+  const ports = guestPortsOn(bridge);
+  if (ports.length === 0) return;
+  throw hindered(
+    `guests of this host use it through ${ports.sort().join(", ")}`,
+    "shut those guests down or move their cards elsewhere; --force cuts them off",
+  );
+}
+
+function chooseSubnet(networks: readonly NetworkView[], members: readonly string[]): string {
+  const taken = [
+    ...routedSubnets(),
+    ...members,
+    ...networks.flatMap(({ definition }) => definition.subnet ?? []),
+  ];
   const subnet = freeSubnet(randomInt(2 ** 16), taken);
   if (subnet === undefined)
     throw hindered("this host has routes to all of 10.0.0.0/8", "name free addresses with --subnet");

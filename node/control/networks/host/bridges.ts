@@ -18,7 +18,7 @@ import {
 } from "../../../system/interfaces.ts";
 import { sha256 } from "../../../transport/signing.ts";
 import { SUBNETS_MAX } from "../signed-record.ts";
-import { portMtuOn } from "./cables.ts";
+import { findUplink, hasUplink, portMtuOn } from "./cables.ts";
 import { Hindered, ip } from "./programs.ts";
 import { hasAlias, scriptName, type UndoScripts } from "./undo-scripts.ts";
 
@@ -75,11 +75,13 @@ export async function keepBridge(site: Site, scripts: UndoScripts): Promise<void
   const [found, script] = [interfaceCalled(name), scriptName("5-bridge", id)];
   // An alias cannot be set at creation. Use a temporary name until it is set, in case the daemon crashes between.
   const early = `sjb${hashOf(aliasOf(site)).slice(0, 10)}`;
-  if (!scripts.has(script))
-    await scripts.write(script, [
-      deleteIfThere(early),
-      `if ${hasAlias(name, aliasOf(site))}; then ${commandLine`ip link del dev ${name}`}; fi`,
-    ]);
+  // If the administrator has put the host's uplink into the bridge, deleting it would cut the host off.
+  await scripts.keep(script, [
+    deleteIfThere(early),
+    `${hasAlias(name, aliasOf(site))} || exit 0`,
+    ...findUplink(name),
+    commandLine`if [ -n "$uplink" ]; then ip link set dev ${name} alias ""; else ip link del dev ${name}; fi`,
+  ]);
   if (found?.isUp) return;
   if (found === undefined) {
     await ip(
@@ -128,11 +130,14 @@ export async function keepMtu(name: string, mtu: number): Promise<void> {
 
 /**
  * Turns spanning tree off on a bridge that libvirt has made. libvirt turns it on by default, and the kernel then blocks
- * each new link and each arriving guest for 4 s. Such a bridge has no cable that could close a loop. Throws Hindered.
+ * each new link and each arriving guest for 4 s. A bridge with an uplink could close a loop, so it keeps its own
+ * setting, or gets it back. Throws Hindered.
  */
 export async function keepUnblocked(site: Site, bridge: string, scripts: UndoScripts): Promise<void> {
+  const script = scriptName("3-spanning-tree", site.id);
+  if (hasUplink(bridge)) return scripts.undo(script);
   if (blockingMs(bridge) === 0) return;
-  await scripts.write(scriptName("3-spanning-tree", site.id), [
+  await scripts.write(script, [
     commandLine`if [ -e /sys/class/net/${bridge}/bridge ]; then ip link set dev ${bridge} type bridge stp_state 1; fi`,
   ]);
   await ip(`link set dev ${bridge} type bridge stp_state 0`);

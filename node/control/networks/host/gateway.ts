@@ -53,8 +53,8 @@ export async function keepGateway(
     refuseOverlap(gateway);
     await endDnsmasq(gateway);
     await scripts.undo(script);
-    await scripts.write(script, undoLines(gateway));
   }
+  await scripts.keep(script, undoLines(gateway));
   if (isNew || isThorough) {
     await keepTable(tableOf(id), rulesOf(gateway));
     writeFileSync(ipv4Setting(name, "forwarding"), "1");
@@ -65,7 +65,7 @@ export async function keepGateway(
   if (isNew || !hasAddress || (isThorough && !isRoutine)) {
     // With this setting the kernel sends a gratuitous ARP whenever the MAC address is set, even to the same value.
     writeFileSync(ipv4Setting(name, "arp_notify"), "1");
-    const own = `${addressAt(subnet, 1)}/${prefixLength(parseSubnet(subnet)!)}`;
+    const own = gatewayAddress(subnet);
     await ip(`address replace ${own} broadcast + dev ${name}`, `link set dev ${name} address ${mac}`);
   }
   await keepDnsmasq(gateway, { isNew });
@@ -119,11 +119,15 @@ function undoLines(gateway: Gateway): string[] {
     commandLine`rm -f ${pidFile} ${dnsmasqFile(gateway, "leases")}`,
     commandLine`nft delete table ip ${tableOf(id)} 2>/dev/null || true`,
     `if ${hasAlias(name, aliasOf(gateway))}; then`,
-    commandLine`  ip -4 address flush dev ${name}`,
+    commandLine`  ip address del ${gatewayAddress(gateway.subnet)} dev ${name} 2>/dev/null || true`,
     commandLine`  ip link set dev ${name} address ${bridgeMac(gateway)}`,
     commandLine`  echo 0 >${ipv4Setting(name, "forwarding")}`,
     "fi",
   ];
+}
+
+function gatewayAddress(subnet: string): string {
+  return `${addressAt(subnet, 1)}/${prefixLength(parseSubnet(subnet)!)}`;
 }
 
 function tableOf(id: string): string {

@@ -62,7 +62,12 @@ export class UndoScripts {
   /** Writes an undo script. `lines` must be safe to run even if the change was made only partly, or not at all. */
   async write(name: string, lines: readonly string[]): Promise<void> {
     await mkdir(this.#folder, { recursive: true, mode: 0o700 });
-    await replaceFile(join(this.#folder, name), `${head()}${lines.join("\n")}\n`);
+    await replaceFile(join(this.#folder, name), textOf(lines));
+  }
+
+  /** Like `write`, unless the script has these lines already. This renews a script of an earlier version. */
+  async keep(name: string, lines: readonly string[]): Promise<void> {
+    if (this.text(name) !== textOf(lines)) await this.write(name, lines);
   }
 
   /** Deletes the script of a change that has been undone in another way. */
@@ -92,6 +97,10 @@ let knownBootId: string | undefined;
 export function bootId(): string {
   knownBootId ??= readFileSync(BOOT_ID, "utf8").trim();
   return knownBootId;
+}
+
+function textOf(lines: readonly string[]): string {
+  return `${head()}${lines.join("\n")}\n`;
 }
 
 function head(): string {

@@ -42,6 +42,16 @@ describe.skipIf(!mayNamespaces())("a host's setup", () => {
     ]);
   });
 
+  test("a bridge that holds the host's uplink is not deleted, and keeps its spanning tree", async () => {
+    expect(await outputOf("uplink-process.ts")).toEqual([
+      {},
+      { port: "far" },
+      { port: "uplink", alias: "", ports: ["uplink"] },
+      { spanningTree: "0" },
+      { spanningTree: "1" },
+    ]);
+  });
+
   test("lost ports return to their bridge as isolated as they were, and the MTU follows the LAN", async () => {
     const ports = ["office isolated", "office", "office isolated"];
     expect(await outputOf("ports-process.ts")).toEqual([
