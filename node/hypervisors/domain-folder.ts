@@ -142,6 +142,10 @@ export class DomainFolder {
     await rm(this.path, { recursive: true, force: true });
   }
 
+  async removeControl(): Promise<void> {
+    await rm(this.controlPath, { force: true });
+  }
+
   async domain(): Promise<DomainFile | undefined> {
     return readJson(join(this.path, "domain.json"), DomainFile);
   }

@@ -123,7 +123,9 @@ describe.skipIf(libvirtLacks() !== undefined)("libvirt's default network follows
     await create();
     await lab.sojourn("alpha", "network", "remove", "office");
     await create();
-    await lab.sojourn("alpha", "set", "web", "--nic", "office");
+    await lab.libvirt.virsh("alpha", "attach-interface web bridge office --model virtio --config");
+    // A backup reads the VM's definition again.
+    await lab.sojourn("alpha", "backup", "web", "--to", "/var/tmp/backup");
     for (const host of HOSTS)
       await expect(lab.sojourn(host, "network", "remove", "office")).rejects.toThrow(
         "VMs on alpha have a card on it",

@@ -195,6 +195,8 @@ export class HostNetworks {
 
   /** Whether a VM of this host has a card that names the bridge itself, and not a libvirt network. */
   async hasCardOn(bridge: string): Promise<boolean> {
+    // Settings that were read from libvirt are stored without a notice.
+    this.#usage.forget();
     return (await this.#usage.read()).cards.some(({ network }) => network === `bridge:${bridge}`);
   }
 

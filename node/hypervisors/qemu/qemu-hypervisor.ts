@@ -3,7 +3,7 @@
  * state that it cannot find again: every call finds the VM through its folder.
  */
 
-import { rm, symlink } from "node:fs/promises";
+import { symlink } from "node:fs/promises";
 import { messageOf } from "../../../protocol/errors.ts";
 import type { HostDifference } from "../../ipc/data-side.ts";
 import type { Log } from "../../system/log.ts";
@@ -343,7 +343,7 @@ export class QemuHypervisor implements Hypervisor, Adoption, Compatibility {
     await this.#quit(folder, client);
     folder.writeExit({ state: "shutoff" });
     // The link to an adopted QEMU's socket would lead to the next QEMU that listens there.
-    if ((await folder.process()) === undefined) await rm(folder.controlPath, { force: true });
+    if ((await folder.process()) === undefined) await folder.removeControl();
   }
 
   async destroy(id: string): Promise<void> {
