@@ -9,7 +9,6 @@ import { join } from "node:path";
 import { promisify } from "node:util";
 import { afterAll, beforeAll, describe, expect, test } from "vitest";
 import type { Finding } from "../../node/cli/doctor/finding.ts";
-import { PACKAGED_DATA_FOLDER } from "../../node/config/package-places.ts";
 import type { NetworkRow } from "../../node/contract/api.ts";
 import { maintainerScripts } from "../../node/package/maintainer-scripts.ts";
 import { isInstalled } from "../../testnet/harness/is-installed.ts";
@@ -336,7 +335,7 @@ describe.skipIf(!CAN_RUN)("networks", () => {
     for (const host of HOSTS) await cluster.host(host).kill9();
     for (const host of HOSTS) {
       const { dataDir } = cluster.host(host);
-      await run(host, "sh", "-ec", loop.replace(PACKAGED_DATA_FOLDER, dataDir));
+      await run(host, "sh", "-ec", `data=$0; ${loop}`, dataDir);
       expect(readdirSync(join(dataDir, "networks", "undo"))).toEqual([]);
     }
     await expect.poll(hostsNetworks).toEqual(before);
