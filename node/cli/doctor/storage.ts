@@ -27,7 +27,7 @@ const FLUSHES = 20;
  */
 const FLUSH_MS_MAX = 5;
 
-/** What to do if the metadata does not open, by the code of the error. */
+/** Maps the error code of a database that does not open to its remedy. */
 const REMEDIES: Readonly<Record<string, string>> = {
   DATA_FOLDER_CORRUPT:
     "`sojourn repair`, after which this host owns no VM until you adopt it; if you go back to a snapshot, repair that too, or a VM can run twice",
