@@ -194,6 +194,16 @@ test("`doctor` does not take a data folder that is not mounted for a new host", 
   expect(examineMount("/tank data 2/s", root)).toBeUndefined();
 });
 
+test.skipIf(!mayMount())("`init` writes no key below a mount point of fstab that is not mounted", () => {
+  put("fstab", `/dev/none ${root}/disk xfs defaults\n`);
+  const command = [process.execPath, EXECUTABLE, "init", "--data-dir", join(root, "disk/data")];
+  const script = 'mount --bind "$0" /etc/fstab && exec "$@"';
+  const args = ["--mount", "sh", "-c", script, join(root, "fstab"), ...command];
+  const { status, stderr } = spawnSync("unshare", args, { encoding: "utf8" });
+  expect({ status, stderr }).toEqual({ status: 2, stderr: expect.stringContaining("disk is not mounted") });
+  expect(existsSync(join(root, "disk"))).toBe(false);
+});
+
 test.skipIf(!mayMount())("the hook asks for no mount that only `setup`'s sandbox has", () => {
   mkdirSync(join(root, DATA), { recursive: true });
   const place = ["--root", root, "--program", "/usr/bin/sojourn", "--data-dir", DATA];
