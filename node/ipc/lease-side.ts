@@ -32,9 +32,10 @@ export type LeaseSide = {
   /**
    * From now on the VM runs here only with a lease, also after a reboot. Resolves when that is on disk, and the fencing
    * process has `lease`. The host need not have the VM yet. Idempotent. Throws FUSE_FAILED, and MIGRATION_BUSY if the
-   * VM is leaving this host and had no failover.
+   * VM is leaving this host and had no failover. A failure undoes the call, unless `isOn` says that the VM's failover
+   * is on already: other hosts may then take it over, so it needs its lease here even if the watchdog is unusable.
    */
-  guard(domain: FailoverCandidate, lease: Lease): Promise<void>;
+  guard(domain: FailoverCandidate, lease: Lease, options?: { isOn?: boolean }): Promise<void>;
   /**
    * Replaces the leases of these VMs, even by shorter ones, and resumes guests that were suspended for lack of one.
    * Ignores VMs that have no failover here. Returns all VMs with failover when the fencing process has answered, or

@@ -183,7 +183,7 @@ export class LeaseFeed {
     // An owner that has no lease yet passes an expired one, so its guest is suspended until the first lease.
     const none: Lease = { suspendAtMs: nowMs(), endAtMs: nowMs() + timesIn(state).renewMs };
     const lease = leaseOf(state) ?? (read?.journal?.owner === self ? none : undefined);
-    if (lease !== undefined) await leases().guard(found.description, lease);
+    if (lease !== undefined) await leases().guard(found.description, lease, { isOn: true });
   }
 
   /** Removes the VM's lease mark. If another host was elected, the mark stays until this host has given the VM up. */

@@ -111,7 +111,7 @@ export class Leases implements LeaseSide {
     return obstacleOf({ ...domain, isTheirs }, this.#deps);
   }
 
-  guard(domain: FailoverCandidate, lease: Lease): Promise<void> {
+  guard(domain: FailoverCandidate, lease: Lease, { isOn = false } = {}): Promise<void> {
     return this.#turns.run(async () => {
       const known = this.#guarded.get(domain.id);
       if (known?.mark.hypervisor === domain.hypervisor) return this.#arm(domain, known.guest, lease);
@@ -125,7 +125,7 @@ export class Leases implements LeaseSide {
         if (known === undefined) this.#deps.refuseLeaving(domain);
         await this.#begin(domain, mark, lease);
       } catch (error) {
-        if (known !== undefined) throw error;
+        if (known !== undefined || (isOn && this.has(domain.id))) throw error;
         await this.#unguard(domain.id, { staysSuspended: false });
         await removeMark(this.#deps.paths.dataDir, domain.id);
         throw error;

@@ -277,4 +277,18 @@ describe("leases", () => {
     expect(await leases.renew([])).toEqual([]);
     await works();
   });
+
+  it("a VM whose failover is on keeps needing its lease on a host whose watchdog is unusable", async () => {
+    const watchdogDevice = join(vbds.dir, "not-a-watchdog");
+    writeFileSync(watchdogDevice, "");
+    open({}, { watchdog: true, watchdogDevice });
+    const refused = { code: "FUSE_FAILED" };
+    await expect(leases.guard(domain, lease(LONG_MS))).rejects.toMatchObject(refused);
+    expect(leases.has(ID)).toBe(false);
+
+    await expect(leases.guard(domain, lease(LONG_MS), { isOn: true })).rejects.toMatchObject(refused);
+    await hypervisor.start(spec);
+    await holdGuest();
+    expect(await isSuspended()).toBe(true);
+  });
 });
