@@ -48,7 +48,10 @@ import { StrandedPlacements } from "./stranded.ts";
 import { Unlisted } from "./unlisted.ts";
 
 export type HostPlacementsDeps = ControlDeps<"self" | "hostName" | "log"> & {
-  metadata: Pick<Metadata, "placements" | "domains" | "vbds" | "replicas" | "replications">;
+  metadata: Pick<Metadata, "placements" | "domains" | "vbds" | "replicas" | "replications"> & {
+    /** Set if the database was ever repaired. */
+    readonly repaired?: string | undefined;
+  };
   membership: Pick<HostMembership, "active" | "isMember" | "isTwice" | "onChange">;
   network: KeyedNetwork;
   links: Links;
@@ -87,7 +90,7 @@ export class HostPlacements {
   readonly #stored: StoredPlacements;
   /** This host's own records that other hosts sent back with a future date, because this host's clock was set back. */
   readonly #early = new Map<string, Placement>();
-  /** VMs for which other hosts have sent back a record of this host. This host's journal may not know them. */
+  /** VMs of this host that its journal may have lost: other hosts have sent their records back, or it was repaired. */
   readonly #returned = new Set<string>();
   /** This host's VMs that are not published, because its share of the table is full. */
   readonly #overflow = new Set<string>();
@@ -272,6 +275,8 @@ export class HostPlacements {
     const mine = known.filter(({ host }) => host === this.#deps.self).map(({ domain }) => domain);
     // `lostPlacement` may have published these as crashed before the restart, so do not publish them as gone now.
     for (const { domain, state } of known) if (state === "crashed") this.#returned.add(domain);
+    // A repair may have lost a VM's record, but kept its placement. That VM was not removed.
+    if (this.#deps.metadata.repaired !== undefined) for (const domain of mine) this.#returned.add(domain);
     await this.#turns.run(async () => {
       const own = await allOwnRecords(this.#deps.metadata);
       for (const domain of new Set([...mine, ...own.ids]))

@@ -216,6 +216,17 @@ it.each([
   },
 );
 
+it("a VM whose record a repair has lost is not taken for a removed one", async () => {
+  const [alpha, beta] = (await met(2)) as [GossipHost, GossipHost];
+  await has(alpha, "web", 1);
+  await hears(beta, "web", alpha, 1);
+  await alpha.metadata.domains.remove("web", { sync: false });
+  Object.assign(alpha.metadata, { repaired: "metadata.before-repair-1" });
+  await alpha.placements.updateAll();
+  expect(alpha.placements.view("web")?.claim.state).toBe("crashed");
+  await beta.until(() => beta.placements.view("web")?.claim.state === "crashed", "web does not run");
+});
+
 it("a host that starts in 1970 is heard and hears the others, also when it gets the time later", async () => {
   const [alpha, beta] = (await all.make(2)) as [GossipHost, GossipHost];
   beta.aheadMs = -Date.now();
