@@ -151,7 +151,7 @@ export class HostMembership {
     // be higher than the stored one. But a stored number far in the future came from a wrong clock. Ignore such a
     // number, because other hosts would refuse it.
     const incarnation = this.#isFuture(former) ? clock.wallMs() : Math.max(clock.wallMs(), former);
-    await writeIncarnation(incarnationFile, incarnation);
+    await this.#save(incarnation);
     const description = await this.#describe();
     this.#described = description;
     this.#step({ type: "start", incarnation, life: randomBytes(8).toString("hex"), description });
@@ -325,6 +325,18 @@ export class HostMembership {
     };
   }
 
+  /**
+   * Stores the number. Never rejects, so that a daemon starts on a full disk: if the number is lost, the other hosts
+   * still know it, and correct this host with one more message.
+   */
+  async #save(incarnation: number): Promise<void> {
+    await replaceFile(this.#options.incarnationFile, `${incarnation}\n`).catch((error: unknown) =>
+      this.#deps.log.warn("the version number of this host's membership record could not be saved", {
+        error,
+      }),
+    );
+  }
+
   #isFuture(incarnation: number): boolean {
     return incarnation > this.#deps.clock.wallMs() + FUTURE_INCARNATION_MS;
   }
@@ -344,11 +356,7 @@ export class HostMembership {
       case "refuted": {
         const { incarnation, by } = effect;
         log.info("this host was doubted, and has answered", { by });
-        this.#turns
-          .run(() => writeIncarnation(this.#options.incarnationFile, incarnation))
-          .catch((error: unknown) =>
-            log.warn("the version number of this host's membership record could not be saved", { error }),
-          );
+        void this.#turns.run(() => this.#save(incarnation));
         return;
       }
       case "offence": {
@@ -453,11 +461,6 @@ async function readIncarnation(file: string): Promise<number> {
     if ((error as NodeJS.ErrnoException).code === "ENOENT") return 0;
     throw error;
   }
-}
-
-/** Stores the number. If it is lost, the other hosts still know it, and correct this host with one more message. */
-function writeIncarnation(file: string, incarnation: number): Promise<void> {
-  return replaceFile(file, `${incarnation}\n`);
 }
 
 type Seen = { life: string; addresses: readonly string[] };

@@ -30,6 +30,14 @@ it("hosts that know each other's addresses learn who is alive, and each host's n
   expect(beta!.membership.active().sort()).toEqual([alpha!.id, gamma!.id].sort());
 });
 
+it("a host that cannot store its incarnation, as on a full disk, joins all the same", async () => {
+  const [alpha, beta] = (await all.make(2)) as [GossipHost, GossipHost];
+  await all.removeFolder();
+  await Promise.all([alpha.start([alpha, beta]), beta.start([alpha, beta])]);
+  await sees(beta, alpha, "alive");
+  expect(JSON.stringify(alpha.lines)).toContain("could not be saved");
+});
+
 it("a crashed host is dead to all others, and after its restart alive under a higher incarnation", async () => {
   const [alpha, beta, gamma] = (await met(3)) as [GossipHost, GossipHost, GossipHost];
   const before = alpha.membership.view(gamma.id)?.incarnation ?? 0;

@@ -222,8 +222,13 @@ export class GossipHosts {
     return next;
   }
 
+  /** Afterwards no host can write a file. */
+  async removeFolder(): Promise<void> {
+    await rm(this.#folder, { recursive: true, force: true });
+  }
+
   async stop(): Promise<void> {
     await Promise.all(this.hosts.splice(0).map((host) => host.stop()));
-    await rm(this.#folder, { recursive: true, force: true });
+    await this.removeFolder();
   }
 }
