@@ -60,12 +60,11 @@ export async function prepareHost(options: HostOptions) {
   const { configText } = await import("../config/config-text.ts");
   const { loadIdentity, loadOrCreateIdentity } = await import("../transport/identity.ts");
   const { examineClosedPorts } = await import("./doctor/closed-ports.ts");
-  const { missingMountOf } = await import("./setup/data-mount.ts");
+  const { MISSING_MOUNT_REMEDY, missingMountOf } = await import("./setup/data-mount.ts");
   const dataDir = dataFolder(options.dataDir);
   // A key below the empty mount point would hide that the host's real folder is missing.
   const mount = missingMountOf(dataDir, "/");
-  if (mount !== undefined)
-    throw new UsageError(`${mount} is not mounted: mount it, or name another folder with --data-dir`);
+  if (mount !== undefined) throw new UsageError(`${mount} is not mounted: ${MISSING_MOUNT_REMEDY}`);
   const file = configFile(dataDir);
   const key = keyFile(dataDir);
 

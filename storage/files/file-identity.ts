@@ -161,6 +161,11 @@ function mayHaveChangedBelow({ taken, device }: FileIdentity, after: FileIdentit
   return taken.sectors === after.taken?.sectors && taken.below !== after.taken.below;
 }
 
+/** Whether it is a device whose writes the kernel does not count, so that it always counts as changed. */
+export function isUncounted(identity: FileIdentity | undefined): boolean {
+  return identity?.taken?.sectors === UNCOUNTED;
+}
+
 /**
  * Returns a value that changes with every write to the file or device, by any process. Compare two values only within
  * one boot of the host.

@@ -14,7 +14,7 @@ import { tooLongForDomains } from "../../config/socket-path.ts";
 import { nodeErrorOf } from "../../errors/told-errors.ts";
 import { formatSize } from "../../system/sizes.ts";
 import { describeShortage } from "../../system/space-words.ts";
-import { missingMountOf } from "../setup/data-mount.ts";
+import { MISSING_MOUNT_REMEDY, missingMountOf } from "../setup/data-mount.ts";
 import type { Finding } from "./finding.ts";
 
 const FREE_BYTES_MIN = 1 << 30;
@@ -41,7 +41,14 @@ export function examineMount(dataDir: string, root: string): Finding | undefined
   if (mount === undefined) return undefined;
   const found = `${mount}, which holds ${dataDir}, is not mounted`;
   const costs = "the daemon cannot start on this host";
-  return { what: "data folder", state: "missing", found, costs, remedy: "mount it", isNeeded: true };
+  return {
+    what: "data folder",
+    state: "missing",
+    found,
+    costs,
+    remedy: MISSING_MOUNT_REMEDY,
+    isNeeded: true,
+  };
 }
 
 export async function examineStorage({
@@ -191,7 +198,7 @@ async function examineMetadata(metadataFolder: string, folder: string): Promise<
   if (await isRepairUnfinished(metadataFolder).catch(() => false)) {
     const [found, remedy] = [
       "a repair has not finished",
-      "if it was interrupted, type `sojourn repair` again",
+      "type `sojourn repair` again; if it keeps failing, restore the data folder from a backup, and repair that",
     ];
     return { what, state: "missing", found, costs, remedy, isNeeded: true };
   }

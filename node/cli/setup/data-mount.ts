@@ -6,9 +6,11 @@
 import { existsSync } from "node:fs";
 import { join, relative } from "node:path";
 import { keyFile } from "../../config/data-folder.ts";
-import { hookPlaces } from "../../hypervisors/libvirt/elsewhere.ts";
+import { HOOK_PATH, hookPlaces } from "../../hypervisors/libvirt/elsewhere.ts";
 import { withoutLinks } from "../../hypervisors/libvirt/selinux-policy.ts";
 import { fstabFolders, mountOf, mountsOf } from "../../system/mounts.ts";
+
+export const MISSING_MOUNT_REMEDY = `mount it; if it is gone for good, remove its line from /etc/fstab, delete ${HOOK_PATH} if it exists, and repeat \`sojourn setup\``;
 
 /** Returns the mount point of the data folder's file system; undefined if that is the host's `root`. */
 export function dataMountOf(dataDir: string, root: string): string | undefined {

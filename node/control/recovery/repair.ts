@@ -83,7 +83,7 @@ export async function refuseUnfinishedRepair(dataDir: string): Promise<void> {
   if (!(await isRepairUnfinished(hostPaths(dataDir).metadata))) return;
   const repair = toType`sojourn repair --data-dir ${dataDir}`;
   throw new NodeError("DATA_FOLDER_CORRUPT", {
-    reason: `the repair of ${dataDir} has not finished, so a VM could run twice. If it was interrupted, run ${repair} again`,
+    reason: `the repair of ${dataDir} has not finished, so a VM could run twice. If it was interrupted, run ${repair} again. If it keeps failing, restore the folder from a backup, and repair that`,
   });
 }
 

@@ -6,9 +6,9 @@ import type { VbdIndex } from "../../../protocol/messages.ts";
 import { type BlockRun, blockCountOf } from "../../../protocol/units.ts";
 import type { BlockStore, Completion, Extent } from "../../../storage/blocks/block-store.ts";
 import type { Aside } from "../../../storage/blocks/cut.ts";
-import { lastChangeOf } from "../../../storage/files/file-identity.ts";
+import { isUncounted, lastChangeOf } from "../../../storage/files/file-identity.ts";
 import { dropDeviceCaches } from "../../../storage/files/page-cache.ts";
-import type { DomainRecord } from "../../../storage/metadata/records.ts";
+import type { DomainRecord, VbdRecord } from "../../../storage/metadata/records.ts";
 import { Turns } from "../../../storage/turns.ts";
 import { isOff } from "../../hypervisors/hypervisor.ts";
 import type { Attachment } from "../attachment/attachment.ts";
@@ -104,6 +104,11 @@ export function runningDisks(attachment: Attachment): Disks {
   return disks;
 }
 
+function refuseUncounted({ path, identity }: Pick<VbdRecord, "path" | "identity">): void {
+  if (!isUncounted(identity)) return;
+  throw new Error(`the kernel does not count writes to ${path}: set its queue/iostats to 1, or start the VM`);
+}
+
 /** Opens the files of a stopped VM read-only. No guest writes, so the files are their own snapshot. */
 export async function stoppedDisks(
   domains: StoppedDeps,
@@ -129,6 +134,7 @@ export async function stoppedDisks(
     const answer = await asked;
     const { path } = files[vbd]!;
     if (!checksEachRead || (await lastChangeOf(path)) === lastChanges[vbd]) return answer;
+    refuseUncounted(asOpened[vbd]!);
     throw new Error(`the VM was started, or another program has written to ${path}`);
   };
   const view: DisksView = {
@@ -153,6 +159,7 @@ export async function stoppedDisks(
       const { state } = await domains.hypervisor(domain.hypervisor).status(domain.id);
       if (!isOff(state)) throw new Error("the VM was started while its disks were read");
       for (const file of asOpened) {
+        refuseUncounted(file);
         const change = await changeOf(file);
         if (change !== undefined) throw new Error(`${file.path} was written to meanwhile: ${change}`);
       }

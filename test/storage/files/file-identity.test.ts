@@ -24,6 +24,7 @@ import {
   findOpenElsewhere,
   fingerprint,
   isClaimed,
+  isUncounted,
   lastChangeOf,
 } from "../../../storage/files/file-identity.ts";
 import { pattern } from "../../contract/block-store.contract.ts";
@@ -135,8 +136,10 @@ describe("identity of a device", () => {
     const setting = `/sys/block/${basename(device)}/queue/iostats`;
     const last = await lastChangeOf(device);
     expect(await lastChangeOf(device)).toBe(last);
+    expect(isUncounted(await fingerprint(device, { seed: "s" }))).toBe(false);
     writeFileSync(setting, "0");
     try {
+      expect(isUncounted(await fingerprint(device, { seed: "s" }))).toBe(true);
       expect(await changeBy(device, () => undefined)).toMatch(/does not count/);
       expect(await lastChangeOf(device)).not.toBe(await lastChangeOf(device));
     } finally {

@@ -5,6 +5,7 @@
 
 import { readlink, realpath, stat } from "node:fs/promises";
 import { basename, dirname, join, resolve } from "node:path";
+import { errnoOf } from "../../../../../storage/errors.ts";
 import { unlessMissing } from "../../../../../storage/files/missing.ts";
 import type { HostPaths } from "../../../../config/host-paths.ts";
 import { fstabFolders, mountOf, mountsOf } from "../../../../system/mounts.ts";
@@ -44,7 +45,12 @@ export class FileMounts {
 
   /** If the path leads to no file, returns a mount point above it that is not mounted. */
   async missingFor({ domain, path }: Copy): Promise<string | undefined> {
-    if ((await stat(path).catch(unlessMissing)) !== undefined) return undefined;
+    // Leave other errors to the file's next use, which names a remedy.
+    const isGone = await stat(path).then(
+      () => false,
+      (error: unknown) => errnoOf(error) === "ENOENT",
+    );
+    if (!isGone) return undefined;
     const noted = Object.values(this.#notes.of(domain).mounts ?? {});
     return missingMountAbove(path, await this.#mayBeMissing([...noted, ...fstabFolders("/")]));
   }
