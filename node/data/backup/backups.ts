@@ -195,16 +195,15 @@ export class Backups implements BackupSide {
 
   /**
    * Returns the record of this host's VM with its present disks and settings. Throws HYPERVISOR_IMMOVABLE if libvirt has
-   * made a disk one that cannot be saved. VMs of other hypervisors need no survey: their settings are Sojourn's own.
+   * made a disk one that cannot be saved. Other VMs need a survey only for their kernels and CDs.
    */
   async #present(known: DomainRecord): Promise<DomainRecord> {
     const { domains } = this.#deps;
     await domains.disks.prepare(known);
     return domains.promptly(known, async () => {
       const record = await domains.fit(await domains.mine(known.id));
-      return domains.hypervisor(record.hypervisor).manager === undefined
-        ? record
-        : domains.surveyToSave(record);
+      const { manager, files } = domains.hypervisor(record.hypervisor);
+      return manager === undefined && files === undefined ? record : domains.surveyToSave(record);
     });
   }
 

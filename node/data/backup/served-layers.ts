@@ -33,6 +33,8 @@ export async function openLayers(
   backup: Pick<Reading<unknown>, "defer" | "throwIfEnding">,
 ): Promise<OpenLayers> {
   if (diskLayersOf(domain).length > 0) await hostLayers.placeBases(domain).catch(ignoreDamage);
+  // `find` knows only files that were hashed, and a replica's host may have the VM's CD or kernel as a file of its own.
+  await hostLayers.fileLayers(domain).catch(() => undefined);
   let warning: string | undefined;
   const found: UsedLayer[] = [];
   const layers: Served[] = [];
@@ -41,7 +43,10 @@ export async function openLayers(
     const sound = await hostLayers.store.find(layer);
     // Do not fail yet for a damaged layer: the backup folder may already have an intact copy.
     const path = sound ?? hostLayers.store.damagedFiles(layer)[0];
-    if (path === undefined && "file" in layer) continue;
+    if (path === undefined && "file" in layer) {
+      warning ??= `the backup lacks ${useOf(layer)}, because this host has no file with its contents`;
+      continue;
+    }
     if (path === undefined) throw hostLayers.store.lackOf(domain.name, layer);
     const { message, remedy } = new NodeError("LAYER_DAMAGED", {
       domain: domain.name,

@@ -17,6 +17,8 @@ import {
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { afterEach, beforeEach, describe, expect, it } from "vitest";
+import { Reading } from "../../../../node/data/backup/reading.ts";
+import { openLayers } from "../../../../node/data/backup/served-layers.ts";
 import { LayerGate } from "../../../../node/data/domains/disks/gate/layer-gate.ts";
 import { LayerNotes } from "../../../../node/data/domains/layers/layer-notes.ts";
 import { LayerStore } from "../../../../node/data/domains/layers/layer-store.ts";
@@ -424,6 +426,19 @@ it("brings a Xen VM the kernel and the CD that its next host lacks, outside that
   expect(readdirSync(beta.paths.kernels)).toEqual(["initrd", "vmlinuz"]);
   // The next host gets the kernel from this one.
   expect((await beta.layers.fileLayers(record))[0]).toEqual(layersOf(record)[0]);
+});
+
+it("a backup has a kernel that this host has as a file of its own, and names one that it lacks", async () => {
+  await startHosts("xen");
+  const config = JSON.stringify({ kernel: "vmlinuz", initrd: "initrd" });
+  const domain = { id: randomUUID(), name: "web", hypervisor: "xen", config };
+  for (const name of ["vmlinuz", "initrd"]) writeFileSync(join(alpha.paths.kernels, name), name);
+  writeFileSync(join(beta.paths.kernels, "vmlinuz"), "vmlinuz");
+  const record = recordOf({ ...domain, config: withLayers(config, await alpha.layers.fileLayers(domain)) });
+  const { layers, stores, warning } = await openLayers(beta.layers, record, new Reading());
+  for (const { store } of stores) await store.close();
+  expect(layers.map(({ file }) => file)).toEqual([namesOf(record)[0]]);
+  expect(warning).toContain("the backup lacks initrd");
 });
 
 describe.skipIf(!isInstalled("qemu-img"))("the file below a new external snapshot", () => {

@@ -5,12 +5,14 @@ import { join } from "node:path";
 import { expect, it, onTestFinished } from "vitest";
 import { hostPaths } from "../../../../node/config/host-paths.ts";
 import { NbdAttachment } from "../../../../node/data/attachment/nbd-attachment.ts";
+import { Backups, type BackupsDeps } from "../../../../node/data/backup/backups.ts";
 import { changeDomain } from "../../../../node/data/domains/changes/change-domain.ts";
 import { HostDomains } from "../../../../node/data/domains/host-domains.ts";
 import {
   MigrationService,
   type MigrationServiceDeps,
 } from "../../../../node/data/services/migration-service.ts";
+import { ReceptionRoom } from "../../../../node/data/transfer/reception-room.ts";
 import { QmpConnections } from "../../../../node/hypervisors/qmp/qmp-connections.ts";
 import { XenHypervisor } from "../../../../node/hypervisors/xen/xen-hypervisor.ts";
 import { systemClock } from "../../../../node/system/clock.ts";
@@ -126,4 +128,26 @@ it("`set` gives a VM this host's own kernel in place of a layer only if it names
     layersOf((await changeDomain(host, record, { domain: "db", config: JSON.stringify(settings) })).record);
   expect(await after({ cpus: 2 })).toEqual(layers);
   expect(await after(boot)).toEqual([layers[1]]);
+});
+
+it("the backup of a Xen VM that has never moved has its present kernel", async () => {
+  const { paths, metadata, domains } = startHost("alpha");
+  const id = randomUUID();
+  const record = recordOf({ id, name: "db", hypervisor: "xen", config: '{"kernel":"vmlinuz"}' });
+  await metadata.journal.commit({ domain: { ...record, vbds: [] } });
+  mkdirSync(paths.runDir, { recursive: true });
+  const room = new ReceptionRoom({
+    hostName: "alpha",
+    paths,
+    limits: { freeBytesMin: 1, checkMemory: false },
+  });
+  const host = { self: "alpha", hostName: "alpha", log: NO_LOG, clock: systemClock };
+  const backups = new Backups({ ...host, paths, metadata, domains, room } as unknown as BackupsDeps);
+  onTestFinished(() => backups.stop());
+  for (const kernel of ["a kernel", "a newer kernel"]) {
+    writeFileSync(join(paths.kernels, "vmlinuz"), kernel);
+    const { layers } = await backups.begin({ id: randomUUID(), domain: id });
+    expect(layers).toMatchObject([{ sizeBytes: kernel.length }]);
+    await backups.stop();
+  }
 });
