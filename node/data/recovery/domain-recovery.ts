@@ -18,6 +18,7 @@ import { formatSize } from "../../system/sizes.ts";
 import type { HostSigner } from "../../transport/host-signer.ts";
 import type { Checks } from "../check/checks.ts";
 import type { DataDeps } from "../deps.ts";
+import { describedFields } from "../domains/copies/copies.ts";
 import { awaitDisks } from "../domains/disks/answering-disks.ts";
 import { isReplacedByHand, yieldsToTwin } from "../domains/guests/twins.ts";
 import type { Migrations } from "../migration/migrations.ts";
@@ -182,6 +183,19 @@ export class DomainRecovery {
     });
   }
 
+  /**
+   * Returns the settings that have arrived with a migration that waits here for its handover. Until then only the
+   * journal has them: the VM's record is from an earlier stay or from a recovery point.
+   */
+  async #arrivedSettings({ host, claim, incoming }: Testimony): Promise<DomainDescription | undefined> {
+    if (incoming === undefined || claim?.owner === host) return undefined;
+    for (const { role, record: entry } of await this.#deps.metadata.journal.list()) {
+      if (role === "destination" && entry.migration === incoming.migration && entry.phase === "prepared")
+        return describedFields(unpacked(entry.domain).domain);
+    }
+    return undefined;
+  }
+
   /** `whole`: the state of this host's copy, if it receives recovery points. Nothing writes to the copy now. */
   async #adopt(
     id: string,
@@ -212,9 +226,11 @@ export class DomainRecovery {
     const notes = adoption.from === "replica" ? await this.#deps.points.beforeAdoption(found, choice) : [];
     const chosen = await this.#chosen(id, adoption.from, named, whole);
     const point = chosen?.point;
+    const arrived = adoption.from === "replica" ? undefined : await this.#arrivedSettings(mine);
+    const description = arrived ?? found.description;
     await migrations.forsake(id);
     const { generation } = adoption;
-    const hypervisor = domains.hypervisor(found.description.hypervisor);
+    const hypervisor = domains.hypervisor(description.hypervisor);
     let isPaused = false;
     if (adoption.from === "running guest") {
       // A guest that its operator has paused counts as running, and stays paused.
@@ -238,8 +254,8 @@ export class DomainRecovery {
     const isClaimed = mine.claim?.owner === self && !isBoth;
     const previous = isClaimed ? self : (rival?.host ?? mine.claim?.owner ?? entry?.peer ?? self);
     const record: DomainRecord = {
-      ...found.description,
-      vbds: found.description.vbds,
+      ...description,
+      vbds: description.vbds,
       createdAt,
       generation,
       owner: self,
@@ -253,7 +269,7 @@ export class DomainRecovery {
     };
     const facts = { from: adoption.from, reason, user, previousOwner: previous, because, ...dated, ...votes };
     const damagedBytes = await domains.vbds.sums.damagedBytes(id);
-    if (damagedBytes > 0) notes.push(damageNote(found.name, damagedBytes));
+    if (damagedBytes > 0) notes.push(damageNote(description.name, damagedBytes));
     const doubted = await this.#deps.checks?.doubted(id);
     if (doubted !== undefined) notes.push(doubted.note);
     // After a repair or a new key, libvirt still has the definition and the saved memory of this host's former disks.
@@ -286,7 +302,7 @@ export class DomainRecovery {
         `adopted from its ${adoption.from}${asOf} as generation ${generation}`,
         notes,
         isPaused ? "it stays paused" : [],
-        unsavedWarning("it", found.description) ?? [],
+        unsavedWarning("it", description) ?? [],
       ]
         .flat()
         .join("; "),

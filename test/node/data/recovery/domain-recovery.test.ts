@@ -34,6 +34,39 @@ test.each(["suspended", "running"] as const)(
   },
 );
 
+test.each(["frozen guest", "disk", "replica"])(
+  "an adoption from the %s takes the settings that belong to its disks",
+  async (from) => {
+    const { alpha, beta } = await startHosts();
+    const id = await alpha.create();
+    await alpha.protect(id, beta);
+    const atPoint = await alpha.parts.domains.mine(id);
+    const later = { ...atPoint, config: '{"seed":2}' };
+    await alpha.parts.domains.store({ domain: later });
+    const handedOver = Promise.withResolvers<void>();
+    alpha.process.steps.on = (step) => {
+      if (step !== "source-after-handover-persist") return undefined;
+      handedOver.resolve();
+      return "kill";
+    };
+    // Blocks that are written at the freeze stay behind.
+    const migrateOut = alpha.hypervisor.migrateOut.bind(alpha.hypervisor);
+    alpha.hypervisor.migrateOut = async (domain) => {
+      const memory = await migrateOut(domain);
+      const write = (): Promise<void> => alpha.write(id, { block: 0, byte: 1, count: 250 });
+      return from === "replica" ? { ...memory, freeze: () => write().then(memory.freeze) } : memory;
+    };
+    alpha.migrate(id, beta).catch(() => undefined);
+    await handedOver.promise;
+    await alpha.kill();
+    if (from === "disk") beta.hypervisor.guests.clear();
+    else beta.hypervisor.guests.set(id, "suspended");
+
+    expect((await beta.adopt(id)).did).toContain(`from its ${from}`);
+    expect((await beta.parts.domains.mine(id)).config).toBe((from === "replica" ? atPoint : later).config);
+  },
+);
+
 test("a former owner suspends its guest even if it cannot note that the VM has left", async () => {
   const { alpha, beta } = await startHosts();
   const id = await alpha.create();
