@@ -223,12 +223,14 @@ export type ChangedSettings = { config: string; notes: readonly string[] };
 export type RestingDomains = {
   /** Keeps the other program from starting the VM here, because another host may own it from now on. */
   leaves(spec: DomainSpec): Promise<void>;
-  /** Like `leaves`, but changes nothing if the VM has left already. */
+  /** Like `leaves`, but keeps the list of old disks if the VM has left already. */
   staysAway(spec: DomainSpec): Promise<void>;
+  /** Creates the VM's folder if it is missing or damaged. Without it, a running guest counts as off. */
+  ensureFolder(spec: DomainSpec): Promise<void>;
   /** Looks in the other program for a VM with the same name or UUID. Returns its name, or undefined. */
   namesakeOf(config: string): Promise<string | undefined>;
   /** Undoes `leaves`: the VM remains here after all. */
-  stays(spec: DomainSpec): Promise<void>;
+  stays(domain: Pick<DomainSpec, "config">): Promise<void>;
   /**
    * Call this when another host's data has replaced the disks that the VM left here. The other program forgets the
    * definition and the saved memory that belonged to the old data.

@@ -24,23 +24,27 @@ export class LibvirtRestingDomains implements RestingDomains {
   }
 
   async leaves(spec: DomainSpec): Promise<void> {
-    const { elsewhere, folderOf } = this.#deps;
-    const folder = folderOf(spec.id);
     // `forget` needs the folder to find what this host keeps under the VM's UUID, also on a host that never ran the VM.
-    if ((await folder.domain()) === undefined) await folder.create(spec.id, bootedFile(spec));
+    await this.ensureFolder(spec);
     const disks = spec.vbds.map(({ path = "" }) => path);
-    await elsewhere.leaves(parseLibvirtConfig(spec.config).uuid, disks);
+    await this.#deps.elsewhere.leaves(parseLibvirtConfig(spec.config).uuid, disks);
   }
 
   async staysAway(spec: DomainSpec): Promise<void> {
-    if (!(await this.#deps.elsewhere.hasLeft(parseLibvirtConfig(spec.config).uuid))) await this.leaves(spec);
+    const hasLeft = await this.#deps.elsewhere.hasLeft(parseLibvirtConfig(spec.config).uuid);
+    await (hasLeft ? this.ensureFolder(spec) : this.leaves(spec));
+  }
+
+  async ensureFolder(spec: DomainSpec): Promise<void> {
+    const folder = this.#deps.folderOf(spec.id);
+    if ((await folder.domain()) === undefined) await folder.create(spec.id, bootedFile(spec));
   }
 
   namesakeOf(config: string): Promise<string | undefined> {
     return this.#deps.definitions.namesakeOf(config);
   }
 
-  async stays({ config }: DomainSpec): Promise<void> {
+  async stays({ config }: Pick<DomainSpec, "config">): Promise<void> {
     await this.#deps.elsewhere.isHere(parseLibvirtConfig(config).uuid);
   }
 

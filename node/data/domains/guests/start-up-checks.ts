@@ -111,6 +111,10 @@ export class StartUpChecks {
       const wasOn = record.state === "running" || record.state === "suspended";
       // The check stays pending if the question fails.
       if (wasOn) this.#pending.add(id);
+      // A reboot may have lost the VM's folder, and libvirt starts guests without it.
+      await hypervisor.manager?.resting.ensureFolder(
+        domains.vbds.spec(record, await this.#deps.metadata.vbds.list(id)),
+      );
       const status = await hypervisor.status(id);
       if (status.isSilent && hypervisor.manager !== undefined) this.#pending.add(id);
       else this.#pending.delete(id);

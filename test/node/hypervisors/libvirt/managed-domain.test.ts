@@ -399,6 +399,23 @@ test.each(["the start-up check", "the check for ended guests"])(
   },
 );
 
+test("a guest that libvirt has started is found after a power cut has emptied the adapter's file", async () => {
+  writeFileSync(join(folder.path, "domain.json"), "");
+  says("running (booted)");
+  await domains.openOwned();
+  expect(await hypervisor.status(ID)).toEqual({ state: "running" });
+  expect(await domains.mine(ID)).toMatchObject({ state: "running" });
+});
+
+test("the old definition of a VM that no host owns is found after a reboot without the adapter's folder", async () => {
+  await disown(metadata, record, { host: "A", reason: "a new key" });
+  await elsewhere.leaves(UUID, [disk]);
+  await folder.remove();
+  await domains.openOwned();
+  await hypervisor.resting.forgetStay(spec);
+  expect(asked("undefine")).toEqual(["undefine"]);
+});
+
 test.each(["the image folder", "the data folder"])("a release keeps a disk in %s", async (place) => {
   if (place === "the data folder") await putDisk(paths.vbdFile(ID, "vda"));
   expect((await releaseDomain(deps(), record)).vbds).toEqual([{ name: "vda", path: disk }]);
