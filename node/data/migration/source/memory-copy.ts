@@ -459,7 +459,8 @@ export class MemoryCopy {
     const source = this.#stream?.source;
     meter.thawed();
     await this.cancel({ mayRun: true });
-    await deps.resting?.stays();
+    // After a restart, no stream is left that would let libvirt start the VM here again.
+    await deps.hypervisor.manager?.resting.stays(unpacked(context.domain).domain);
     const { state } = await deps.hypervisor.status(id);
     if (state === "suspended" && !(await this.#pause.staysPaused(source))) await deps.hypervisor.resume(id);
   }
