@@ -59,6 +59,16 @@ export class XlWithIds extends Xl {
     );
   }
 
+  /**
+   * Throws HYPERVISOR_PROCESS_FAILED if Xen has a domain with the VM's name. xl would receive the VM under a temporary
+   * name, but could neither rename nor reboot it.
+   */
+  async refuseNamesake({ name }: DomainSpec): Promise<void> {
+    if (!(await super.list()).some((each) => each.name === name && !each.isDying)) return;
+    const remedy = toType`sojourn set ${name} --name NAME`;
+    throw processFailed(`the destination's Xen has another VM called ${name}; ${remedy} renames this one`);
+  }
+
   /** Call this before xl creates or receives the VM. */
   async expect({ id, config }: DomainSpec): Promise<void> {
     const { uuid } = parseXenConfig(config);

@@ -135,6 +135,8 @@ export class XenHypervisor implements Hypervisor, Compatibility {
   readonly #ready = new Set<string>();
   readonly #leaving = new Map<string, XenOutgoingMemory>();
   readonly #rebooting = new Set<string>();
+  /** VMs that `resume` may be renaming now. A second `xl rename` at the same time could make it fail. */
+  readonly #resuming = new Set<string>();
   readonly #ends = new KnownEnds();
   /**
    * VMs that `shutdown` is shutting down now. `shutdown` also removes them from Xen afterwards, so the handler of
@@ -249,6 +251,15 @@ export class XenHypervisor implements Hypervisor, Compatibility {
   }
 
   async resume(id: string): Promise<void> {
+    this.#resuming.add(id);
+    try {
+      await this.#resume(id);
+    } finally {
+      this.#resuming.delete(id);
+    }
+  }
+
+  async #resume(id: string): Promise<void> {
     const { spec } = await this.#file(id);
     const isPrepared = this.#ready.delete(id);
     const arrived = isPrepared ? await this.#arrivals.letRun(id, parseXenConfig(spec.config)) : undefined;
@@ -302,7 +313,8 @@ export class XenHypervisor implements Hypervisor, Compatibility {
 
   async #untilOff(id: string): Promise<void> {
     const deadline = performance.now() + SHUTDOWN_TIMEOUT_MS;
-    while ((await this.status(id)).state === "running") {
+    // A guest that is paused meanwhile, as when its lease lapses, has not flushed its writes yet.
+    while (!isOff((await this.status(id)).state)) {
       if (performance.now() > deadline) {
         const reason = `the guest did not shut down within ${SHUTDOWN_TIMEOUT_MS / 1000} s; \`destroy\` ends it`;
         throw new HypervisorError({ code: "HYPERVISOR_PROCESS_FAILED", reason });
@@ -319,9 +331,20 @@ export class XenHypervisor implements Hypervisor, Compatibility {
   async survey({ id, name, config }: DomainSpec): Promise<string> {
     if (parseXenConfig(config).type === "pv") await this.#xl.refusePv();
     // Finish a rename that a crash of the daemon interrupted: the destination refuses a VM under its old name.
-    const known = (await this.#folder(id).domain())?.spec.name ?? name;
-    if (known !== name) await this.rename({ id, name });
+    const known = (await this.#folder(id).domain())?.spec.name;
+    if (known === undefined) return config;
+    if (known !== name || (await this.#runsMisnamed({ id, name }))) await this.rename({ id, name });
     return config;
+  }
+
+  /**
+   * True if the guest runs under another name in Xen. The monitor of a received VM reboots it under the name with which
+   * it arrived, and an interrupted `resume` leaves the incoming name. A guest that does not run must keep that mark.
+   */
+  async #runsMisnamed({ id, name }: Pick<DomainSpec, "id" | "name">): Promise<boolean> {
+    const domain = await this.#xl.find(id);
+    if (domain === undefined || this.#resuming.has(id)) return false;
+    return domain.name !== name && !domain.isPaused && !domain.isShutdown && !domain.isDying;
   }
 
   /** Checks nothing: `start` and `migrateIn` check the settings when they write xl's configuration. */
@@ -424,6 +447,8 @@ export class XenHypervisor implements Hypervisor, Compatibility {
     checkXenSpec(spec);
     parseXenConfig(spec.config);
     await this.#makeRoom(arriving);
+    // In a live import the two differ, and the original has the name until the copy takes over.
+    if (arriving === spec) await this.#xl.refuseNamesake(spec);
     installBlockScript();
     const folder = this.#folder(spec.id);
     await folder.create(spec.id, { mode: "incoming", spec });

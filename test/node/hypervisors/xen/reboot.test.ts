@@ -1,4 +1,4 @@
-import { spawn } from "node:child_process";
+import { execFileSync, spawn } from "node:child_process";
 import { once } from "node:events";
 import {
   chmodSync,
@@ -17,6 +17,7 @@ import { afterEach, beforeEach, describe, expect, it, vi } from "vitest";
 import { DomainFolder } from "../../../../node/hypervisors/domain-folder.ts";
 import type { DomainSpec } from "../../../../node/hypervisors/hypervisor.ts";
 import { QmpConnections } from "../../../../node/hypervisors/qmp/qmp-connections.ts";
+import { XlWithIds } from "../../../../node/hypervisors/xen/kept-uuids.ts";
 import { XenHypervisor } from "../../../../node/hypervisors/xen/xen-hypervisor.ts";
 
 const SPEC: DomainSpec = {
@@ -87,8 +88,8 @@ function put(name: string, text: string): void {
 }
 
 /** Sets the domain's state in the form that xl prints: six letters for the state, and the reason of a shutdown. */
-function isThere(state: string, reason: string): void {
-  writeFileSync(join(folder, "domain"), `web 7 96 1 ${state} 12.3 ${SPEC.id} ${reason} -\n`);
+function isThere(state: string, reason: string, name = "web"): void {
+  writeFileSync(join(folder, "domain"), `${name} 7 96 1 ${state} 12.3 ${SPEC.id} ${reason} -\n`);
 }
 
 /**
@@ -227,6 +228,74 @@ it("a crash between the record and Xen leaves no Xen domain with a name that its
   await hypervisor.survey({ ...SPEC, name: "shop" });
   expect(told()).toMatch(/^rename 7 shop$/m);
   expect((await domain.domain())?.spec.name).toBe("shop");
+});
+
+it.each(["former", "web--incoming"])(
+  "a running guest that Xen calls %s gets its name back before it migrates",
+  async (name) => {
+    isThere("-b----", "-", name);
+    await hypervisor.survey(SPEC);
+    expect(told()).toMatch(/^rename 7 web$/m);
+  },
+);
+
+it.each([
+  ["has the right name", "-b----", "-", "web"],
+  ["has arrived, and does not run yet", "--p---", "-", "web--incoming"],
+  ["reboots", "---s--", "1", "former"],
+  ["is being removed", "-----d", "-", "(null)"],
+])("a survey does not rename a Xen domain that %s", async (_what, state, reason, name) => {
+  isThere(state, reason, name);
+  await hypervisor.survey(SPEC);
+  expect(told()).not.toMatch(/rename/);
+});
+
+it("a survey does not rename an arrived guest at the same time as the handover", async () => {
+  // The first `xl rename` lasts until the test writes to the pipe.
+  execFileSync("mkfifo", [join(folder, "pipe")]);
+  put("xl", XL.replace("esac", "  rename) if mkdir renaming; then cat pipe; fi ;;\nesac"));
+  writeFileSync(join(domain.path, "whole"), "");
+  isThere("-b----", "-", "web--incoming");
+  const resumed = hypervisor.resume(SPEC.id);
+  await until(() => existsSync(join(folder, "renaming")));
+  await hypervisor.survey(SPEC);
+  writeFileSync(join(folder, "pipe"), "");
+  await resumed;
+  expect(told().match(/^rename/gm)).toHaveLength(1);
+});
+
+describe("if xl has another guest with the name of an arriving VM", () => {
+  function hasNamesake(state: string): void {
+    writeFileSync(
+      join(folder, "domain"),
+      `web 3 96 1 ${state} 1.2 c7a5fdb0-cdaf-9455-926a-d65c16db1809 - -\n`,
+    );
+  }
+
+  it("the VM is refused, and that guest is left alone", async () => {
+    hasNamesake("-b----");
+    await expect(hypervisor.migrateIn(SPEC)).rejects.toThrow("sojourn set web --name");
+    expect(told()).not.toMatch(/destroy|migrate-receive/);
+  });
+
+  it("the VM is accepted under another name, or if Xen is removing that guest", async () => {
+    const xl = new XlWithIds(join(folder, "xl"), folder);
+    hasNamesake("-b----");
+    await xl.refuseNamesake({ ...SPEC, name: "shop" });
+    hasNamesake("--p--d");
+    await xl.refuseNamesake(SPEC);
+  });
+});
+
+it("a guest that is paused while it shuts down is not destroyed before it is off", async () => {
+  put("xl", XL.replace("esac", "  shutdown) sed -i s/-b----/--p---/ domain ;;\nesac"));
+  isThere("-b----", "-");
+  const stopped = hypervisor.shutdown(SPEC.id);
+  await until(() => /^shutdown.*\n(list.*\n){3}|^destroy/m.test(told()));
+  expect(told()).not.toMatch(/destroy/);
+  isThere("---s--", "0");
+  await stopped;
+  expect(told()).toMatch(/^destroy 7$/m);
 });
 
 it("xl lists the domains once if the status of many is asked for at once", async () => {
