@@ -6,7 +6,7 @@ import type { VbdIndex } from "../../../protocol/messages.ts";
 import { type BlockRun, blockCountOf } from "../../../protocol/units.ts";
 import type { BlockStore, Completion, Extent } from "../../../storage/blocks/block-store.ts";
 import type { Aside } from "../../../storage/blocks/cut.ts";
-import { isUncounted, lastChangeOf } from "../../../storage/files/file-identity.ts";
+import { type FileIdentity, isUncounted, lastChangeOf } from "../../../storage/files/file-identity.ts";
 import { dropDeviceCaches } from "../../../storage/files/page-cache.ts";
 import type { DomainRecord, VbdRecord } from "../../../storage/metadata/records.ts";
 import { Turns } from "../../../storage/turns.ts";
@@ -105,7 +105,7 @@ export function runningDisks(attachment: Attachment): Disks {
 }
 
 function refuseUncounted({ path, identity }: Pick<VbdRecord, "path" | "identity">): void {
-  if (!isUncounted(identity)) return;
+  if (!isUncounted(identity as unknown as FileIdentity | undefined)) return;
   throw new Error(`the kernel does not count writes to ${path}: set its queue/iostats to 1, or start the VM`);
 }
 
