@@ -7,13 +7,14 @@ import { type ChildProcess, execFile, spawn } from "node:child_process";
 import { once } from "node:events";
 import { existsSync, mkdtempSync, readdirSync, rmSync, writeFileSync } from "node:fs";
 import { tmpdir } from "node:os";
-import { join } from "node:path";
+import { basename, join } from "node:path";
 import { promisify } from "node:util";
 import { afterEach, beforeEach, describe, expect, test } from "vitest";
 import { DmAttachment, type DmAttachmentOptions } from "../../node/data/attachment/dm/dm-attachment.ts";
 import { VbdDevice } from "../../node/hypervisors/kernel/vbd-device.ts";
 import { WriteTracker } from "../../node/hypervisors/kernel/write-tracker.ts";
 import { createLog } from "../../node/system/log.ts";
+import { adminPath } from "../../node/system/run.ts";
 import { BLOCK_SIZE_BYTES, blockCountOf } from "../../protocol/units.ts";
 import { occupiedBytes } from "../../storage/files/path-size.ts";
 import { ExportRegistry } from "../../storage/nbd/export-registry.ts";
@@ -43,6 +44,31 @@ function partitionsOfNbd(): string[] {
   return disks
     .flatMap((disk) => readdirSync(join("/sys/block", disk)))
     .filter((name) => /^nbd\d+p/.test(name));
+}
+
+/**
+ * Runs `work` while each call of `dmsetup` first runs the shell code `fault`. In that code, `isFirst` succeeds only once,
+ * and `dmsetup` is the real program.
+ */
+async function withFaultyDmsetup(fault: string, work: () => Promise<unknown>): Promise<void> {
+  const folder = mkdtempSync(join(tmpdir(), "sojourn-tools-"));
+  const script = [
+    "#!/bin/sh",
+    `export PATH='${adminPath()}'`,
+    `isFirst() { mkdir '${folder}/called' 2>/dev/null; }`,
+    fault,
+    'exec dmsetup "$@"',
+  ];
+  writeFileSync(join(folder, "dmsetup"), `${script.join("\n")}\n`, { mode: 0o755 });
+  const { PATH = "/usr/bin" } = process.env;
+  process.env.PATH = `${folder}:${PATH}`;
+  try {
+    await work();
+    expect(existsSync(join(folder, "called"))).toBe(true);
+  } finally {
+    process.env.PATH = PATH;
+    rmSync(folder, { recursive: true });
+  }
 }
 
 class Writer {
@@ -318,6 +344,80 @@ describe("when the kernel uses a vbd directly, without the daemon", () => {
     await attachment.harvest();
     await attachment.beginWindow();
     expect(attachment.startRounds()[0]?.untrusted).toMatch(/tracker was removed/);
+  });
+
+  const ways = (): unknown[] => stage.devices.map(({ way }) => way);
+
+  /** Ends a window so that the first disk is switched, the second fails, and the first cannot be switched back. */
+  async function failHalfway(): Promise<void> {
+    await begin();
+    await attachment.beginWindow();
+    await withFaultyDmsetup('[ "$1" = load ] && ! isFirst && exit 1', () =>
+      expect(attachment.endWindow()).rejects.toThrow(/dmsetup load/),
+    );
+    expect(ways()).toEqual(["native", "served"]);
+    expect(attachment.untrusted()[0]).toMatch(/failed halfway/);
+  }
+
+  test("after a switch to direct use has failed halfway, the next window sees all writes", async () => {
+    await failHalfway();
+    await guest.write(0, 0, BLOCK_SIZE_BYTES, 0x61);
+    await attachment.beginWindow();
+    expect(ways()).toEqual(["served", "served"]);
+    expect(attachment.startRounds()[0]!.written.has(0)).toBe(true);
+    expect(await readBlock(attachment, 0, 0)).toEqual(Buffer.alloc(BLOCK_SIZE_BYTES, 0x61));
+    await guest.write(0, BLOCK_SIZE_BYTES, BLOCK_SIZE_BYTES, 0x62);
+    expect([...attachment.takeRound()[0]!]).toEqual([1]);
+  });
+
+  test("after a switch to direct use has failed halfway, the next harvest completes it", async () => {
+    stage.folder.useDevices();
+    await failHalfway();
+    await guest.write(0, 0, BLOCK_SIZE_BYTES, 0x61);
+    await attachment.harvest();
+    expect(ways()).toEqual(["native", "native"]);
+    expect(attachment.written()[0]!.has(0)).toBe(true);
+  });
+
+  /** Checks that no device is suspended. A write to such a device would hang, and the test with it. */
+  async function expectResumed(): Promise<void> {
+    for (const { path } of stage.devices) {
+      const { stdout } = await run("dmsetup", ["info", basename(path)]);
+      expect(stdout).toMatch(/State: +ACTIVE/);
+    }
+    await guest.write(0, 0, BLOCK_SIZE_BYTES, 0x63);
+    expect(await guest.holds(0, 0, BLOCK_SIZE_BYTES, 0x63)).toBe(true);
+  }
+
+  test("a switch succeeds although `dmsetup resume` fails once", async () => {
+    await begin();
+    const fault = '[ "$1" = resume ] && isFirst && exit 1';
+    await withFaultyDmsetup(fault, () => attachment.beginWindow());
+    expect(ways()).toEqual(["served", "served"]);
+    await expectResumed();
+    await withFaultyDmsetup(fault, () => attachment.endWindow());
+    expect(ways()).toEqual(["native", "native"]);
+    await expectResumed();
+  });
+
+  test("a switch fails, and the guest goes on, if a failed `dmsetup resume` drops the new table", async () => {
+    await begin();
+    await withFaultyDmsetup('[ "$1" = resume ] && isFirst && dmsetup clear "$2" && exit 1', () =>
+      expect(attachment.beginWindow()).rejects.toThrow(/dmsetup resume/),
+    );
+    expect(attachment.isNative).toBe(true);
+    expect(ways()).toEqual(["native", "native"]);
+    await expectResumed();
+  });
+
+  test("the guest goes on if a switch fails, and the first attempt to undo it fails too", async () => {
+    await begin();
+    const faults = ['[ "$1" = suspend ] && dmsetup "$@" && exit 1', '[ "$1" = clear ] && isFirst && exit 1'];
+    await withFaultyDmsetup(faults.join("\n"), () =>
+      expect(attachment.beginWindow()).rejects.toThrow(/dmsetup suspend/),
+    );
+    expect(ways()).toEqual(["native", "native"]);
+    await expectResumed();
   });
 
   test("switching between daemon and direct use under load causes no error and loses no write", async () => {

@@ -157,6 +157,8 @@ export class NbdAttachment implements Attachment {
   readonly #incoming: NbdAttachmentOptions["incoming"];
   /** True until the handover, if the disks were exported before it. */
   #isStaged: boolean;
+  /** How many calls of `whileStill` hold the writes back. */
+  #stillCount = 0;
   #closing: Promise<void> | undefined;
 
   private constructor(
@@ -241,17 +243,20 @@ export class NbdAttachment implements Attachment {
     };
   }
 
-  async #cut(blocks: () => readonly BlockBitmap[], asideOf: (vbd: VbdIndex) => Aside): Promise<DomainCut> {
+  #cut(blocks: () => readonly BlockBitmap[], asideOf: (vbd: VbdIndex) => Aside): Promise<DomainCut> {
+    const stores = this.#stacks.map(({ cuts }) => cuts);
+    return this.whileStill(() => DomainCut.of(stores, blocks(), asideOf));
+  }
+
+  /** Holds new writes back, waits until none is in flight on any disk, and calls `work`, which must be synchronous. */
+  async whileStill<T>(work: () => T): Promise<T> {
+    this.#stillCount += 1;
     try {
       await Promise.all(this.#stacks.map(({ tracked }) => tracked.still()));
-      // Nothing may be awaited from here until `goOn`: this is the moment of the snapshot.
-      return DomainCut.of(
-        this.#stacks.map(({ cuts }) => cuts),
-        blocks(),
-        asideOf,
-      );
+      return work();
     } finally {
-      for (const { tracked } of this.#stacks) tracked.goOn();
+      this.#stillCount -= 1;
+      if (this.#stillCount === 0) for (const { tracked } of this.#stacks) tracked.goOn();
     }
   }
 

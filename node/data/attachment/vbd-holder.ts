@@ -11,6 +11,9 @@ import type { BlockBitmap } from "../../../protocol/block-bitmap.ts";
  */
 export type Harvest = { written: readonly BlockBitmap[]; forget(): Promise<void> };
 
+/** The disks behind our exports, while the guest still writes through them. See `NbdAttachment`. */
+export type ExportedVbds = { flush(): Promise<void>; whileStill(work: () => void): Promise<void> };
+
 /**
  * Controls QEMU or the kernel, whichever has the guest's disks open. It can switch all disks (or none) between their
  * own files or devices and our exports while the guest runs, and it tracks writes that bypass our server. Each tracker
@@ -38,7 +41,7 @@ export interface VbdHolder {
   usesExports?(): Promise<boolean>;
   /**
    * Keeps the program that manages QEMU from changing the disks that are on our exports, and closes those that it has
-   * detached. `toExports` includes this. This method and the next two are missing if there is no such program.
+   * detached. `toExports` includes this. This method and `excludeJobs` are missing if there is no such program.
    */
   guardExports?(): Promise<void>;
   /** Says why the guest's I/O to some disk does not go to our export any more; undefined if all of it does. */
@@ -46,10 +49,10 @@ export interface VbdHolder {
   /** Keeps QEMU's manager (libvirt) from starting block jobs until `toNative`. Throws VBD_BUSY if one is running. */
   excludeJobs?(): Promise<void>;
   /**
-   * Lets the guest use the disks' files or devices directly. Calls `flush` when no more requests can reach our exports,
-   * to make their writes durable.
+   * Lets the guest use the disks' files or devices directly. Calls `exported.flush` when no more requests can reach our
+   * exports, to make their writes durable. If it rejects, some disks may have been switched: see `bypass`.
    */
-  toNative(flush: () => Promise<void>): Promise<void>;
+  toNative(exported: ExportedVbds): Promise<void>;
   /** Starts a tracker and returns its id. Every write after this resolves is recorded. */
   track(): Promise<string>;
   /** True if the tracker has recorded every write since it was started. */

@@ -213,6 +213,7 @@ export abstract class WindowedAttachment implements Attachment {
     await this.#untilDisksAnswer();
     if (this.#closing !== undefined) return;
     if (this.#mode.kind === "window") {
+      await this.undoBypass(this.#mode.window);
       // QEMU may have started or ended since the last check: add to our logs what its trackers still know.
       const holder = await this.connect();
       return this.settleOwed(holder, this.#mode.window);
@@ -276,9 +277,13 @@ export abstract class WindowedAttachment implements Attachment {
       if (bypass !== undefined) await window.distrust(bypass.message);
       await window.setTracker(tracker);
       await window.flush();
-      await holder.toNative(() => window.flush());
+      await holder.toNative(window);
     } catch (error) {
       await native?.close();
+      // A switch that failed halfway leaves a disk off our exports, and `settle` ends the tracking of its writes.
+      // Ignore an error: if the holder does not answer, `settle` distrusts the logs.
+      const bypass = await holder.bypass?.().catch(() => undefined);
+      if (bypass !== undefined) await window.distrust(bypass.message);
       await this.settle(holder, window, tracker);
       throw error;
     }
@@ -525,6 +530,9 @@ export abstract class WindowedAttachment implements Attachment {
 
   /** Rejects if another program has taken a disk off our exports in NBD mode. */
   protected async refuseBypass(): Promise<void> {}
+
+  /** Moves disks back to our exports that a failed attempt to end NBD mode has left in direct use. */
+  protected async undoBypass(_window: NbdAttachment): Promise<void> {}
 
   protected get isClosing(): boolean {
     return this.#closing !== undefined;

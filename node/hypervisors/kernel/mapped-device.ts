@@ -9,16 +9,21 @@
  * is not needed, because the kernel's NBD client also holds the requests while our server is away (kernel-nbd.ts).
  */
 
-import { existsSync, readdirSync, readFileSync } from "node:fs";
-import { join } from "node:path";
+import { existsSync, readdirSync, readFileSync, realpathSync } from "node:fs";
+import { basename, join } from "node:path";
+import { setTimeout as pause } from "node:timers/promises";
+import { backOffMs } from "../../../protocol/back-off.ts";
 import { toType } from "../../../protocol/command-text.ts";
 import { sysfsOf } from "../../../storage/files/device-number.ts";
+import { SLOW_MS } from "../../system/run.ts";
 import { command } from "./commands.ts";
 import { DeviceError } from "./errors.ts";
 import { uppersOf } from "./upper-devices.ts";
 
 const FOLDER = "/dev/mapper";
 const SECTOR_BYTES = 512;
+/** Delays between attempts to resume a device. */
+const RESUME_DELAYS = { firstMs: 10, maxMs: 1000 } as const;
 
 const VBD_PREFIX = "sojourn-";
 /** Matches the VM's id too: the prefix alone would match LVM volumes of a group `sojourn`, such as `sojourn-web`. */
@@ -63,10 +68,34 @@ export class MappedDevice {
       await command("dmsetup", "suspend", "--nolockfs", this.name);
       await between();
     } catch (error) {
-      await this.unblock();
+      await this.#untilResumed(() => this.unblock());
       throw error;
     }
-    await command("dmsetup", "resume", this.name);
+    const resume = (): Promise<string> => command("dmsetup", "resume", this.name);
+    try {
+      await resume();
+    } catch (error) {
+      await this.#untilResumed(resume);
+      // If the kernel has refused the new table, it has dropped it, and the device has resumed with the old one.
+      if (this.lower() !== `/dev/${basename(realpathSync(sysfsOf(lower)))}`) throw error;
+    }
+  }
+
+  /**
+   * Repeats `resume` until it succeeds, for at most `SLOW_MS`. It fails while the host cannot start a process, and the
+   * guest's I/O hangs as long as the device is suspended.
+   */
+  async #untilResumed(resume: () => Promise<unknown>): Promise<void> {
+    const deadline = performance.now() + SLOW_MS;
+    for (let failures = 0; ; failures++) {
+      try {
+        await resume();
+        return;
+      } catch (error) {
+        if (!this.isThere || performance.now() > deadline) throw error;
+      }
+      await pause(backOffMs(failures, RESUME_DELAYS));
+    }
   }
 
   /**

@@ -14,6 +14,7 @@ import { randomBytes } from "node:crypto";
 import { statSync, writeFileSync } from "node:fs";
 import { setTimeout as pause } from "node:timers/promises";
 import { backOffMs } from "../../../protocol/back-off.ts";
+import { quietly } from "../../../protocol/errors.ts";
 import { sectorBytesOf } from "../../../storage/files/device-number.ts";
 import { Turns } from "../../../storage/turns.ts";
 import { DeviceError } from "./errors.ts";
@@ -126,7 +127,8 @@ export class VbdDevice {
         throw error;
       }
       if (before !== undefined) forgetLoop(before);
-      this.#disconnect({ except: index });
+      // The switch has succeeded, so ignore an error. The next switch disconnects what is left.
+      quietly(() => this.#disconnect({ except: index }));
     });
   }
 
@@ -152,7 +154,8 @@ export class VbdDevice {
       // The loop device disappears when no process has it open any more.
       if (!isDevice) await detachLoop(lower);
     }
-    this.#disconnect({});
+    // Ignore an error, as in `toExport`.
+    quietly(() => this.#disconnect({}));
   }
 
   /**

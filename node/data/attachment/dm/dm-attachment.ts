@@ -75,6 +75,10 @@ export class DmAttachment extends WindowedAttachment {
     return this.#holder.way === "served";
   }
 
+  protected override async undoBypass(window: NbdAttachment): Promise<void> {
+    if ((await this.#holder.bypass()) !== undefined) await this.#takeOver(window);
+  }
+
   override unfence(): void {
     super.unfence();
     this.relax();

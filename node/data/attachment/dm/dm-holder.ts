@@ -18,7 +18,7 @@ import type { ExportPlace } from "../../../hypervisors/kernel/nbd-socket.ts";
 import { VbdDevice, type VbdWay } from "../../../hypervisors/kernel/vbd-device.ts";
 import { WriteTracker } from "../../../hypervisors/kernel/write-tracker.ts";
 import type { NbdVbd } from "../nbd-attachment.ts";
-import type { Harvest, VbdHolder } from "../vbd-holder.ts";
+import type { ExportedVbds, Harvest, VbdHolder } from "../vbd-holder.ts";
 
 export type DmHolderOptions = {
   domain: string;
@@ -101,13 +101,18 @@ export class DmHolder implements VbdHolder {
     return found.flatMap((stats, vbd) => (stats.isBlockDevice() ? [vbd] : []));
   }
 
-  async toNative(flush: () => Promise<void>): Promise<void> {
+  async bypass(): Promise<Error | undefined> {
+    if (!this.isThere || this.way === "served") return undefined;
+    return new Error("a switch to direct I/O failed halfway, and the guest's writes were not recorded");
+  }
+
+  async toNative(exported: ExportedVbds): Promise<void> {
     await this.#allOrNone(
       (device, vbd, index) => {
         const path = usedPath(vbd);
         return device.toNative(path, async () => {
           refuseJustDisplaced(vbd, path);
-          await flush();
+          await exported.flush();
           this.#surplus[index] = surplusOf(path, device.path);
         });
       },
@@ -131,6 +136,7 @@ export class DmHolder implements VbdHolder {
   async track(): Promise<string> {
     const tracker = this.#tracker(`bpf-${this.#options.generation}-${randomBytes(8).toString("hex")}`);
     tracker.begin();
+    this.#foreign = undefined;
     return tracker.id;
   }
 

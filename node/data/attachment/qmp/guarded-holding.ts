@@ -18,9 +18,9 @@ export function guardedHolding(guest: GuestBond | undefined, holding: Holding): 
           guest?.refuseDisplaced();
           await holder.toExports();
         },
-        toNative: async (flush) => {
+        toNative: async (exported) => {
           guest?.refuseDisplaced();
-          await holder.toNative(flush);
+          await holder.toNative(exported);
         },
       });
     },

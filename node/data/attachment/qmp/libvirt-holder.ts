@@ -35,7 +35,7 @@ import {
 import { ignoreRefusal, type QmpClient } from "../../../hypervisors/qmp/qmp-client.ts";
 import { childNode, exportOptions, vbdNode } from "../../../hypervisors/qmp/vbd-nodes.ts";
 import { refuseResized } from "../native-vbds.ts";
-import type { Harvest, VbdHolder } from "../vbd-holder.ts";
+import type { ExportedVbds, Harvest, VbdHolder } from "../vbd-holder.ts";
 import { DirtyTracker, type TrackerOptions } from "./dirty-tracker.ts";
 import { type Pivot, pivot } from "./pivot.ts";
 import { renewLength, withinVbds } from "./qcow2-storage.ts";
@@ -191,7 +191,7 @@ class LibvirtHolder implements VbdHolder {
     }
   }
 
-  async toNative(): Promise<void> {
+  async toNative(exported: ExportedVbds): Promise<void> {
     const formats = await this.#options.formats();
     const graph = await this.#withoutDetached();
     // Version 0.4.0 has let libvirt change a disk that was on its export. The guest needs that export until it ends.
@@ -202,7 +202,7 @@ class LibvirtHolder implements VbdHolder {
     await activate(this.#qmp, graph.disks);
     for (const { format, isOnExport, node, index } of graph.disks) {
       if (format !== undefined && isOnExport)
-        await renewLength(this.#qmp, node["node-name"], this.#options.vbds[index]!);
+        await renewLength(this.#qmp, node["node-name"], this.#options.vbds[index]!, exported);
     }
     await restoreGraph(this.#qmp, graph, formats);
   }

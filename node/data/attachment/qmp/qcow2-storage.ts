@@ -8,6 +8,7 @@ import { usedPath } from "../../../../storage/files/held-file.ts";
 import { NodeError } from "../../../errors/errors.ts";
 import type { QmpClient } from "../../../hypervisors/qmp/qmp-client.ts";
 import type { NbdVbd } from "../nbd-attachment.ts";
+import type { ExportedVbds } from "../vbd-holder.ts";
 
 /**
  * Call this before the guest uses the storage node again. QEMU caches the file's length, and would read zeroes where
@@ -15,13 +16,19 @@ import type { NbdVbd } from "../nbd-attachment.ts";
  * can exceed. The resize also extends the file, so the file is truncated again; QEMU can still read and write beyond
  * its real end.
  */
-export async function renewLength(qmp: QmpClient, storage: string, vbd: NbdVbd): Promise<void> {
+export async function renewLength(
+  qmp: QmpClient,
+  storage: string,
+  vbd: NbdVbd,
+  exported: ExportedVbds,
+): Promise<void> {
   const { name, path, sizeBytes } = vbd;
   const foundBytes = statSync(usedPath(vbd)).size;
   if (foundBytes > sizeBytes)
     throw new NodeError("VBD_RESIZED", { vbd: `${name} (${path})`, sizeBytes, foundBytes });
   await qmp.execute("block_resize", { "node-name": storage, size: sizeBytes });
-  shorten(vbd.held?.link ?? path, sizeBytes);
+  // A write on a thread could land after `shorten` has found the end of the data, and would be cut off.
+  await exported.whileStill(() => shorten(vbd.held?.link ?? path, sizeBytes));
 }
 
 /**

@@ -20,7 +20,7 @@ import {
   vbdNode,
 } from "../../../hypervisors/qmp/vbd-nodes.ts";
 import type { NbdVbd } from "../nbd-attachment.ts";
-import type { Harvest, VbdHolder } from "../vbd-holder.ts";
+import type { ExportedVbds, Harvest, VbdHolder } from "../vbd-holder.ts";
 import { DirtyTracker, nodesOf, type TrackerOptions } from "./dirty-tracker.ts";
 import { filesByPath, type NamedFiles, PassedFiles } from "./passed-files.ts";
 import { busyError, type Pivot, pivot } from "./pivot.ts";
@@ -130,7 +130,7 @@ export class QmpHolder implements VbdHolder {
    * Lets QEMU use the disks' files or devices directly. There is no need to flush first: what our server has written is
    * in the page cache, and QEMU uses the same cache and flushes it itself.
    */
-  async toNative(): Promise<void> {
+  async toNative(exported: ExportedVbds): Promise<void> {
     const { vbds } = this.#options;
     await this.#withFiles(async ({ names, confirm }) => {
       const pivots: Pivot[] = [];
@@ -138,7 +138,7 @@ export class QmpHolder implements VbdHolder {
         const storage = this.#qcow2[vbd]?.storage;
         const name = storage ?? childNode(vbdNode(vbd));
         const reopened = this.#above(vbd, name);
-        if (storage !== undefined) await renewLength(this.#qmp, storage, file);
+        if (storage !== undefined) await renewLength(this.#qmp, storage, file, exported);
         const isThere = storage !== undefined;
         pivots.push(isThere ? { vbd, reopened } : { vbd, reopened, child: this.#native(vbd, name, names) });
       }
