@@ -72,7 +72,7 @@ export function sentenceOf(copy: CopyCheck, finding: Finding): string {
     damaged: `${subject} is damaged`,
     conflict: `The live disk of ${name} differs from its copy on ${hostName}, although no write was tracked`,
     "live-damaged": `The live disk of ${name} differs from its own checksums`,
-    "sums-renewed": `${subject} had wrong checksums, which are renewed`,
+    "sums-renewed": `${subject} did not match its checksums, which are renewed`,
   };
   return `${says[kind]}${placeOf(finding)}${reason === undefined ? "" : `: ${reason}`}`;
 }

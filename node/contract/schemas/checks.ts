@@ -14,7 +14,7 @@ export const Finding = z.strictObject({
   kind: z
     .enum(["mended", "damaged", "conflict", "live-damaged", "sums-renewed"])
     .describe(
-      "`mended`: it was damaged, and is sound again; `damaged`: it could not be mended; `conflict`: the VM's disk differs from this copy, although no write was tracked; `live-damaged`: the VM's disk differs from its own checksums; `sums-renewed`: only checksums were damaged",
+      "`mended`: it was damaged, and is sound again; `damaged`: it could not be mended; `conflict`: the VM's disk differs from this copy, although no write was tracked; `live-damaged`: the VM's disk differs from its own checksums; `sums-renewed`: checksums were damaged, or the VM's disk has the same damage",
     ),
   disk: Text.describe("the name of the disk or file").exactOptional(),
   point: Text.describe("only for an older recovery point").exactOptional(),

@@ -11,7 +11,9 @@ import { BLOCK_SIZE_BYTES, type BlockIndex, type BlockRun, blockCountOf } from "
 import { runsIn } from "../../../storage/blocks/replaced-blocks.ts";
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
 import type { SumFile } from "../../../storage/sums/sum-file.ts";
+import { isOff } from "../../hypervisors/hypervisor.ts";
 import type { DataDeps } from "../deps.ts";
+import { isUnwritten } from "../domains/disks/vbd-identity.ts";
 import { runningDisks } from "../snapshot/disks.ts";
 import { wait } from "../transfer/stall-watch.ts";
 import { addNote, type CheckResults } from "./check-results.ts";
@@ -110,6 +112,8 @@ export class LiveCheck {
     signal: AbortSignal,
   ): Promise<Read | "again"> {
     const { domains } = this.#deps;
+    // A guest that has ended by itself leaves its disks open. Only closing them notices other programs' writes.
+    if (isOffState(record.state)) await domains.exclusive(record.id, () => domains.closeLeft(record));
     const { name, path } = (await domains.vbds.filesOf(record))[vbd]!;
     const writes = new LiveWrites(this.#deps, record, vbd);
     const sums = await domains.vbds.sums.read(record.id, name);
@@ -197,6 +201,7 @@ export class LiveCheck {
     const blocks = sound.map(({ block }) => block);
     if (isOffState(present.state))
       return withClosedDisks(this.#deps, present, async (record) => {
+        if (!(await areUnwritten(this.#deps, record, disk, blocks))) return false;
         if (this.#arrival?.hasRun !== false) await this.#noteExposed(disk, blocks);
         await putBack(this.#deps, record, { disk, blocks: sound });
         if (this.#arrival?.hasRun === false)
@@ -208,6 +213,8 @@ export class LiveCheck {
     return this.#asJob(async (record) => {
       const attachment = domains.vbds.attachment(record.id);
       if (attachment?.points === undefined) return false;
+      // The guest may have ended since its record was stored, and another program may have written since then.
+      if (isOff((await domains.hypervisor(record.hypervisor).status(record.id)).state)) return false;
       const { path, sizeBytes } = (await domains.vbds.filesOf(record))[vbd]!;
       return runningDisks(attachment).hold(async () => {
         if (attachment.untrusted()[vbd] !== undefined) return false;
@@ -279,6 +286,23 @@ export async function acceptDamaged(deps: LiveDeps, record: DomainRecord): Promi
     await deps.domains.jobs.run(record, "check", () => markDamaged(deps, record, { vbd, run, blocks: [] }));
   }
   return accepted;
+}
+
+/**
+ * True if it is certain that neither the guest nor another program has written these blocks of a closed disk. For a device,
+ * that is not certain after a reboot. The caller holds the VM's lock.
+ */
+async function areUnwritten(
+  deps: LiveDeps,
+  record: DomainRecord,
+  disk: string,
+  blocks: readonly BlockIndex[],
+): Promise<boolean> {
+  const vbd = record.vbds.findIndex(({ name }) => name === disk);
+  const file = (await deps.domains.vbds.vbdsOf(record))[vbd];
+  if (file === undefined || !(await isUnwritten(file))) return false;
+  const written = await new LiveWrites(deps, record, vbd).ofGeneration({ isLocked: true });
+  return written instanceof BlockBitmap && !blocks.some((block) => written.has(block));
 }
 
 /** Marks exactly these blocks of the run as damaged. */

@@ -60,6 +60,9 @@ type Decided = {
   written: BlockBitmap | undefined;
 };
 
+const LIVE_IS_ALIKE =
+  "the live disk has the same bytes, so both may be damaged there; check the guest's files";
+
 export class SliceCheck {
   readonly #deps: KeepingDeps;
   readonly #pass: Pass;
@@ -106,7 +109,7 @@ export class SliceCheck {
     const left = [...differing.keys()].filter((block) => !taken.has(block));
     await this.#storeSums(found, { renewed: [...renewed, ...taken], damaged, differing: left, written });
 
-    addFinding(tally.findings, { kind: "sums-renewed", disk }, renewed);
+    addFinding(tally.findings, { kind: "sums-renewed", disk, reason: LIVE_IS_ALIKE }, renewed);
     addFinding(tally.findings, { kind: "mended", disk }, replaced);
     addFinding(
       tally.findings,

@@ -13,7 +13,7 @@ import {
 } from "node:fs";
 import { join } from "node:path";
 import { afterEach, describe, expect, test } from "vitest";
-import { isFine, isProved, problemsOf } from "../../../../node/contract/check-words.ts";
+import { isFine, isProved, problemsOf, sentenceOf } from "../../../../node/contract/check-words.ts";
 import type { Resolution } from "../../../../node/contract/schemas/checks.ts";
 import { stampOf, writeList } from "../../../../node/data/backup/backup-list.ts";
 import { checkFolder } from "../../../../node/data/backup/folder-check.ts";
@@ -329,6 +329,14 @@ describe("a check", () => {
     flipBit(beta.paths.sums(ID, "root"), 5);
     expect(await hosts.checkBeta()).toMatchObject({ findings: [{ kind: "sums-renewed" }], unknownBytes: 0 });
     expect(await hosts.checkBeta()).toMatchObject({ verdict: "sound" });
+  });
+
+  test("does not blame the sums if the live disk may have the same damage", async () => {
+    await start();
+    for (const host of [alpha, beta]) await hosts.rot(host, 3);
+    const row = await hosts.checkBeta();
+    expect(row.findings).toMatchObject([{ kind: "sums-renewed", ranges: [at(3)] }]);
+    expect(sentenceOf(row, row.findings[0]!)).toMatch(/did not match its checksums.*both may be damaged/);
   });
 
   test("mends a lost end, so that the older points stay, and has the replica compared", async () => {

@@ -1,17 +1,19 @@
 /** Tests the check of live disks, and that comparisons spare sound blocks. */
 
 import { randomBytes } from "node:crypto";
-import { renameSync, utimesSync, writeFileSync } from "node:fs";
+import { chmodSync, renameSync, utimesSync, writeFileSync } from "node:fs";
 import { afterEach, beforeEach, expect, test } from "vitest";
 import type { CopyCheck } from "../../../../node/contract/api.ts";
 import { problemsOf } from "../../../../node/contract/check-words.ts";
 import type { Checks } from "../../../../node/data/check/checks.ts";
 import { CopyScan } from "../../../../node/data/migration/destination/copy-scan.ts";
+import type { Hypervisor } from "../../../../node/hypervisors/hypervisor.ts";
 import { NO_LOG } from "../../../../node/system/log.ts";
 import { withQcow2Names } from "../../../../protocol/qcow2-names.ts";
 import { scan } from "../../../../storage/sums/scan.ts";
 import { flipBit } from "../../../rot.ts";
 import { ID } from "../replication/two-hosts.ts";
+import { StillHypervisor } from "../still-hypervisor.ts";
 import { CheckedHosts } from "./checked-hosts.ts";
 
 const CONTENTS = randomBytes(1 << 20);
@@ -43,7 +45,15 @@ async function arrive(): Promise<CopyCheck> {
 const checkLive = async (): Promise<CopyCheck> => (await hosts.check()).find(({ kind }) => kind === "live")!;
 const isSound = (): boolean => hosts.alpha.disks()[0]!.equals(CONTENTS);
 
+/** Gives the VM a guest. Without one, only its record says that it runs. */
+function runGuest(): void {
+  const hypervisor = new StillHypervisor();
+  hypervisor.guests.set(ID, "running");
+  (hosts.alpha.parts.hypervisors as Map<string, Hypervisor>).set(hypervisor.kind, hypervisor);
+}
+
 test("after an arrival, a running guest's disk is mended; that stays urgent until it is accepted", async () => {
+  runGuest();
   await hosts.rot(hosts.alpha, 7);
   const urgent = [{ isUrgent: true, says: expect.stringContaining("may have read") }];
   expect(problemsOf(await arrive())).toMatchObject(urgent);
@@ -66,6 +76,29 @@ test("a VM that has not run since it arrived is mended without an alarm", async 
   expect(isSound()).toBe(true);
 });
 
+test("an edit after the guest has powered off by itself is no damage", async () => {
+  const { domains, paths } = hosts.alpha;
+  await domains.store({ domain: { ...(await domains.mine(ID)), state: "stopped" } });
+  flipBit(paths.vbdFile(ID, "root"), 7 * 4096);
+  expect(await arrive()).toMatchObject({ findings: [] });
+  expect(isSound()).toBe(false);
+});
+
+test("an edit is not undone if the guest's end is not recorded yet", async () => {
+  flipBit(hosts.alpha.paths.vbdFile(ID, "root"), 7 * 4096);
+  expect(problemsOf(await arrive())).toMatchObject([{ remedy: expect.stringContaining("--put-back") }]);
+  expect(isSound()).toBe(false);
+});
+
+test("a closed disk is not mended unless it is certain that nothing has written to it", async () => {
+  await hosts.turnOff();
+  await hosts.rot(hosts.alpha, 7);
+  // This changes the file's identity as a write does whose program sets the modification time back.
+  chmodSync(hosts.alpha.paths.vbdFile(ID, "root"), 0o640);
+  expect(problemsOf(await arrive())).toMatchObject([{ remedy: expect.stringContaining("--put-back") }]);
+  expect(isSound()).toBe(false);
+});
+
 test("a later check does not mend, but keeps the right bytes for --put-back", async () => {
   await arrive();
   await hosts.rot(hosts.alpha, 7);
@@ -77,6 +110,7 @@ test("a later check does not mend, but keeps the right bytes for --put-back", as
 });
 
 test("an open qcow2 image is not mended", async () => {
+  runGuest();
   const record = await hosts.alpha.domains.mine(ID);
   await hosts.alpha.domains.store({ domain: { ...record, config: withQcow2Names(record.config, ["root"]) } });
   await hosts.rot(hosts.alpha, 7);
@@ -115,6 +149,7 @@ test("a disk that is missing, or whose writes are unknown, keeps its damage mark
 });
 
 test("the next daemon goes on with the check after an arrival", async () => {
+  runGuest();
   await hosts.rot(hosts.alpha, 7);
   hosts.alpha.domains.jobs.migrationOf = () => "not over yet";
   await checks.arrived(ID);
