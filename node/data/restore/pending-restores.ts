@@ -81,23 +81,52 @@ export class PendingRestores {
 
   /**
    * Finishes or undoes the restores that the last daemon has left. Call this before any VM's disks are opened. Rejects
-   * only if the restores cannot be listed: any VM might then have half of its disks replaced.
+   * only if the restores cannot be listed: any VM might then have half of its disks replaced. Does not wait for a copy
+   * into a device: that may take hours, and all other VMs wait for the daemon's start.
    */
   async settleAll(): Promise<void> {
-    const { log } = this.#deps;
     for (const name of (await namesIn(this.#folder)).toSorted()) {
       const file = join(this.#folder, name);
       try {
         if (!name.endsWith(".json")) await rm(file, { force: true });
-        else
-          for (const note of await this.settle(
-            PendingRestore.parse(JSON.parse(await readFile(file, "utf8"))),
-          ))
-            log.warn("an interrupted restore was finished with a problem", { file, note });
+        else await this.#settleLeft(PendingRestore.parse(JSON.parse(await readFile(file, "utf8"))));
       } catch (error) {
-        log.error("an interrupted restore could not be cleaned up", { file, reason: messageOf(error) });
+        this.#logFailure(file, error);
       }
     }
+  }
+
+  async #settleLeft(pending: PendingRestore): Promise<void> {
+    const { metadata, domains, log } = this.#deps;
+    const { domain, stamp, moves } = pending;
+    const file = this.#fileOf(pending);
+    const logNotes = (notes: readonly string[] = []): void => {
+      for (const note of notes)
+        log.warn("an interrupted restore was finished with a problem", { file, note });
+    };
+    const record = await metadata.domains.get(domain);
+    const paths = (await metadata.vbds.list(domain)).map(({ path }) => path);
+    // From the commit until the end of the copy, the disk's record names the staged file.
+    const hasToCopy = moves.some(({ isFixed, staged }) => isFixed && paths.includes(staged));
+    if (record?.state !== "stopped" || !hasToCopy) return logNotes(await this.settle(pending));
+
+    domains.unfinishedRestores.set(domain, { stamp, settle: () => this.settle(pending) });
+    const hypervisor = domains.hypervisor(record.hypervisor);
+    // Remove what is left of a dead guest, or the start-up check would open the staged files for it.
+    if (hypervisor.manager === undefined && (await hypervisor.status(domain)).state === "crashed")
+      await hypervisor.destroy(domain);
+    log.info("an interrupted restore goes on in the background", { domain });
+    // The daemon's stop does not wait for this job: the next daemon repeats it.
+    domains.jobs
+      .run(record, "switch", async () => logNotes(await domains.unfinishedRestores.get(domain)?.settle()))
+      .catch((error: unknown) => this.#logFailure(file, error));
+  }
+
+  #logFailure(file: string, error: unknown): void {
+    this.#deps.log.error("an interrupted restore could not be cleaned up", {
+      file,
+      reason: messageOf(error),
+    });
   }
 
   /**

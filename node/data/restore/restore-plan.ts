@@ -85,6 +85,15 @@ export async function planRestore(deps: PlanDeps, { state, target, isPoint }: Wi
       "the disk formats in its settings do not match its disks",
       "restore another backup",
     );
+  for (const disk of plan.disks) {
+    const unmounted = await whyUnmounted(deps, plan.record, disk);
+    if (unmounted !== undefined)
+      refuse(
+        plan.record.name,
+        `${disk.path} cannot be created, because ${unmounted}`,
+        "mount it; if it is lost, mount another file system there, or the empty folder onto itself with `mount --bind`",
+      );
+  }
   const disks = plan.disks.map((disk) => ({ ...disk, layer: baseNameOf(plan.record, disk.name) }));
   // Warn only for a backup. For a recovery point, the host that keeps it gives this warning.
   const lack = isPoint ? undefined : unsavedWarning("the backup", state.settings);
@@ -97,6 +106,22 @@ export async function planRestore(deps: PlanDeps, { state, target, isPoint }: Wi
       ...(await lackedLayers(deps, plan.record, state)),
     ],
   };
+}
+
+/** Names the missing mount, if the disk's path lies below one. That mount would later hide a file that is created there. */
+function whyUnmounted(
+  { domains }: PlanDeps,
+  { id: domain }: DomainRecord,
+  { name, path }: { name: string; path: string },
+): Promise<string | undefined> {
+  return domains.vbds.gate.refuseUnmounted([{ domain, name, path }]).then(
+    () => undefined,
+    // Ignore other errors: an unreadable disk is what a restore is for.
+    (error: unknown) =>
+      error instanceof NodeError && error.code === "FILE_UNUSABLE"
+        ? (error as NodeError<"FILE_UNUSABLE">).detail.reason
+        : undefined,
+  );
 }
 
 /** Returns a note for each CD or kernel that neither this host nor the source has. Refuses if that is a base image. */
@@ -217,10 +242,16 @@ async function planOver(
   losses.push(...(await lossesOfOtherData(deps, vbds)));
   const formatOf = (vbd: VbdRecord): string => (qcow2Names(before).includes(vbd.name) ? "qcow2" : "raw");
   const notes: string[] = [];
+  const unmounted = new Map<VbdRecord, string | undefined>();
+  for (const vbd of vbds) unmounted.set(vbd, await whyUnmounted(deps, before, vbd));
   const disks = state.vbds.map((saved, index) => {
     const present = vbds.find((vbd) => vbd.name === saved.name && formatOf(vbd) === saved.format);
     if (present !== undefined)
-      return presentDisk(deps, { record, stamp, notes }, { ...saved, index, present });
+      return presentDisk(
+        deps,
+        { record, stamp, notes, unmounted: unmounted.get(present) },
+        { ...saved, index, present },
+      );
     const isBack = vbds.every((vbd) => vbd.name !== saved.name);
     notes.push(
       isBack
@@ -370,7 +401,7 @@ function newDisk(
 
 function presentDisk(
   deps: PlanDeps,
-  { record, stamp, notes }: Naming & { notes: string[] },
+  { record, stamp, notes, unmounted }: Naming & { notes: string[]; unmounted: string | undefined },
   disk: SavedDisk & { index: number; present: VbdRecord },
 ): PlannedDisk {
   const { name, format, sizeBytes, present } = disk;
@@ -380,6 +411,12 @@ function presentDisk(
     notes.push(
       `${name} keeps its size of ${formatSize(present.sizeBytes)}; it has zeroes after the ${formatSize(sizeBytes)} that are restored`,
     );
+  if (unmounted !== undefined) {
+    notes.push(
+      `${unmounted}, so ${name} gets a new file; to keep it in ${path}, mount that file system first`,
+    );
+    return { ...newDisk(deps, { record, stamp }, disk), present };
+  }
   const place = existsSync(path) ? realpathSync(path) : path;
   // The VM's own folder is made again if it is gone.
   if (isReplaceable(place) || (!existsSync(place) && dirname(path) === deps.paths.domainFolder(record.id)))

@@ -1,15 +1,19 @@
 /** Tests restores of a VM to a recovery point, without daemons, and what its replica gets afterwards. */
 
 import { existsSync, mkdirSync, readFileSync, renameSync, rmSync, symlinkSync, writeFileSync } from "node:fs";
-import { join } from "node:path";
+import { dirname, join } from "node:path";
 import { afterEach, beforeEach, expect, test } from "vitest";
+import { FileNotes } from "../../../../node/data/domains/disks/gate/file-notes.ts";
+import type { DataParts } from "../../../../node/data/parts.ts";
 import type { Replication } from "../../../../node/data/replication/replication.ts";
 import { PendingRestores } from "../../../../node/data/restore/pending-restores.ts";
 import { servePoints } from "../../../../node/data/restore/point-source.ts";
 import { removeReplacedStates } from "../../../../node/data/restore/replaced-states.ts";
 import { planRestore } from "../../../../node/data/restore/restore-plan.ts";
 import type { Restores } from "../../../../node/data/restore/restores.ts";
-import { ID, TwoHosts } from "../replication/two-hosts.ts";
+import { NO_LOG } from "../../../../node/system/log.ts";
+import { MemoryHub } from "../../transport/memory-network.ts";
+import { ID, PointHost, TwoHosts } from "../replication/two-hosts.ts";
 
 let hosts: TwoHosts;
 let replication: Replication;
@@ -156,6 +160,67 @@ test("another restore replaces an unfinished one whose disk is gone for good", a
   expect(hosts.alpha.domains.unfinishedRestores.size).toBe(0);
   await new PendingRestores(hosts.alpha.parts).settleAll();
   expect(readFileSync(await rootPath())[0]).toBe(1);
+});
+
+/** Leaves the root disk's folder as an empty mount point, and returns a new daemon's parts, which know of that mount. */
+async function unmount(path: string, folder: string): Promise<DataParts> {
+  const { paths, store } = hosts.alpha;
+  await hosts.alpha.domains.vbds.close(ID);
+  rmSync(path);
+  await new FileNotes(paths, NO_LOG).change(ID, (notes) => {
+    notes.mounts = { [path]: folder };
+  });
+  const options = { dataDir: paths.dataDir, hub: new MemoryHub(), contents: store.durable() };
+  return new PointHost("alpha", options).parts;
+}
+
+test("a disk whose file system is not mounted gets a new file, which no later mount hides", async () => {
+  await changeAfterPoint();
+  const state = await restores.open("run", { host: "beta", domain: ID, point: "3.1" });
+  const path = await moveRootToImages();
+  const parts = await unmount(path, dirname(path));
+  const { disks, notes } = await planRestore(parts, { state, target: { domain: ID }, isPoint: true });
+  expect(disks[0]!.path).toBe(parts.paths.vbdFile(ID, "root"));
+  expect(notes).toEqual([expect.stringContaining(`${dirname(path)} is not mounted`)]);
+});
+
+test("a restore is refused if the folder for new files is not mounted", async () => {
+  await changeAfterPoint();
+  const state = await restores.open("run", { host: "beta", domain: ID, point: "3.1" });
+  const { vbds } = hosts.alpha.paths;
+  const parts = await unmount(await rootPath(), vbds);
+  await expect(planRestore(parts, { state, target: { domain: ID }, isPoint: true })).rejects.toMatchObject({
+    code: "RESTORE_REFUSED",
+    message: expect.stringContaining(`${vbds} is not mounted`),
+  });
+});
+
+test("the daemon's start does not wait for the copy into a volume, but the VM does", async () => {
+  const { domains, metadata, parts } = hosts.alpha;
+  await powerOff();
+  const path = await moveRootToImages();
+  const vbd = (await metadata.vbds.get(ID, "root"))!;
+  const staged = `${parts.paths.vbdFile(ID, "root")}.restore-1`;
+  writeFileSync(staged, Buffer.alloc(vbd.sizeBytes, 1));
+  await metadata.journal.commit({ vbds: [{ ...vbd, path: staged }] });
+  const data = parts.paths.vbdFile(ID, "data");
+  const moves = [
+    { name: "root", staged, path, place: path, isFixed: true },
+    { name: "data", staged: `${data}.restore-1`, path: data, place: data, isFixed: false },
+  ];
+  const switching = { tokens: [vbd.exportToken], renames: [] };
+  await domains.vbds.gate.accept([{ ...vbd, path }]);
+  await new PendingRestores(parts).note({ domain: ID, stamp: "1", isNew: false, moves, switching });
+
+  // The VM's lock holds the copy back.
+  await domains.exclusive(ID, async () => {
+    await restores.start();
+    expect(await rootPath()).toBe(staged);
+    await expect(domains.boot(await domains.mine(ID))).rejects.toMatchObject({ code: "RESTORE_UNFINISHED" });
+  });
+  await domains.jobs.list(["switch"], ID)[0]!.finished;
+  expect([await rootPath(), readFileSync(path)[0], existsSync(staged)]).toEqual([path, 1, false]);
+  expect(domains.unfinishedRestores.size).toBe(0);
 });
 
 test("a device behind a link in the VM's folder is written to, not replaced by a file", async () => {
