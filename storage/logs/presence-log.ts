@@ -10,7 +10,8 @@
  * After a `kill -9` of the daemon, the page cache still has every answered write. The *volatile map* is written to
  * the page cache after a block's data, and before the write of that data is answered, so the map is exactly as new as
  * the data. If the map still calls a block missing, the source's version will overwrite the block. At most an
- * unanswered write is lost then. The volatile map counts only within the boot in which it was written.
+ * unanswered write is lost then. The volatile map counts only within the boot in which it was written, and only until a
+ * flush of the data fails.
  *
  * After a loss of power, unflushed writes may be gone. Suppose that the map on disk said "present" before the block's
  * data was on disk: the guest would then read what this disk held before the migration, which is too old. So the
@@ -192,7 +193,7 @@ export class PresenceLog {
     const flushed = this.#unflushed;
     this.#unflushed = new BlockBitmap(this.#missing.blockCount);
     try {
-      await flushData();
+      await this.#flushData(flushData);
       if (flushed.population === 0) return;
       if (this.#header.state !== "open") return await this.#makeDurableMap();
       for (const run of flushed.runs()) {
@@ -206,6 +207,20 @@ export class PresenceLog {
       throw error;
     } finally {
       this.#flushing = false;
+    }
+  }
+
+  /**
+   * A failed flush loses data as a loss of power does, and the next process gets no error from the kernel. So the
+   * header then names no boot, and the next `open` ignores the volatile map.
+   */
+  async #flushData(flushData: () => Completion): Promise<void> {
+    try {
+      await flushData();
+    } catch (error) {
+      this.#header = { ...this.#header, bootId: "" };
+      this.#file.pwrite(0, encodeLogHeader(this.#header));
+      throw error;
     }
   }
 

@@ -10,8 +10,8 @@
  *   blocks).
  *
  * Each read, and a check at the end, expects every unit to hold a value that the guest's history allows. It never
- * holds what the disk had before the migration. After a power loss it holds nothing older than the last answered
- * flush.
+ * holds what the disk had before the migration. After a power loss, or a failed flush and a kill, it holds nothing
+ * older than the last answered flush.
  */
 
 import { describe, expect, it } from "vitest";
@@ -51,6 +51,7 @@ class PostCopyWorld {
   #life = 0;
   #clock = 0;
   #flushedAt = 0;
+  #hasFlushFailed = false;
   #lastValue = 10_000;
   readonly #busy = new Set<number>();
   /** Blocks on their way from the source. Some are in the list twice, because the source may send a block twice. */
@@ -129,9 +130,16 @@ class PostCopyWorld {
     else if (action < 9) this.#push();
     else if (action < 12) this.#deliver();
     else if (action < 17) this.#inner.completeAny();
-    else if (action < 18) this.#inner.failAny();
+    else if (action < 18) this.#failAny();
     else if (action < 19) this.#file.completeSync();
     else this.#breakLink();
+  }
+
+  #failAny(): void {
+    const flushes = (): number => this.#inner.pending.filter(({ kind }) => kind === "flush").length;
+    const before = flushes();
+    this.#inner.failAny();
+    if (flushes() < before) this.#hasFlushFailed = true;
   }
 
   #push(): void {
@@ -267,7 +275,9 @@ class PostCopyWorld {
     else {
       this.#file = this.#file.afterKill();
       this.#inner = this.#inner.afterKill();
+      if (this.#hasFlushFailed) this.#forgetUnflushed();
     }
+    this.#hasFlushFailed = false;
     await settle();
     const blockCount = blockCountOf(this.#source.length * UNIT_BYTES);
     this.#attach(await PresenceLog.open(this.#file, { ...this.#identity(), blockCount }));
@@ -278,6 +288,10 @@ class PostCopyWorld {
     this.#file = this.#file.afterPowerLoss();
     const values = this.#inner.valuesAfterPowerLoss();
     this.#inner = new ManualBlockStore(this.#random, { values, atOnce: this.#random.pick([0, 0.5, 1]) });
+    this.#forgetUnflushed();
+  }
+
+  #forgetUnflushed(): void {
     for (const [unit, entries] of this.#history.entries()) {
       const values = this.#allowed(unit, this.#flushedAt);
       entries.splice(0, entries.length, { values, answeredAt: 0 });

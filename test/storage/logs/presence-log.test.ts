@@ -81,6 +81,25 @@ describe("presence log: which blocks are still missing", () => {
     expect((await PresenceLog.open(file.afterPowerLoss(), NEXT_BOOT)).missing.population).toBe(1);
   });
 
+  it.each([
+    { flushed: [], missing: [5, 6, 7] },
+    { flushed: [5], missing: [6, 7] },
+  ])(
+    "after a failed flush and a kill -9, blocks $missing are missing again",
+    async ({ flushed, missing }) => {
+      const file = newFile();
+      const log = await PresenceLog.create(file, { ...IDENTITY, missing: missingOf(5, 6, 7) });
+      for (const start of flushed) {
+        log.markPresent({ start, count: 1 });
+        await log.flush(nothing);
+      }
+      log.markPresent({ start: 6, count: 1 });
+      await expect(log.flush(() => Promise.reject(new Error("EIO")))).rejects.toThrow("EIO");
+      log.markPresent({ start: 7, count: 1 });
+      expect([...(await PresenceLog.open(file.afterKill(), OPTIONS)).missing]).toEqual(missing);
+    },
+  );
+
   it("after a kill -9, the next flush also covers blocks that were marked before", async () => {
     const file = newFile();
     const log = await PresenceLog.create(file, { ...IDENTITY, missing: missingOf(5, 6) });
