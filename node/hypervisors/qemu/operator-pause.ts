@@ -23,8 +23,8 @@ export async function isPausedIn(client: QmpClient): Promise<boolean> {
 export class OperatorPause {
   readonly #client: QmpClient;
   #isPaused: boolean;
-  /** The guest's present stop. `passes`: how many have begun since. */
-  #stop: { passes: number; isJudged: boolean } | undefined;
+  /** The guest's present stop. `passes`: how many have begun since. `state`: QEMU's answer about it. */
+  #stop: { passes: number; isJudged: boolean; state?: string } | undefined;
   #hasDiskFailed = false;
   #asking: Promise<void> = Promise.resolve();
 
@@ -35,6 +35,13 @@ export class OperatorPause {
 
   get isPaused(): boolean {
     return this.#isPaused;
+  }
+
+  /** True if the guest is stopped, and nothing shows another cause than its migration. Does not wait for QEMU. */
+  get isStoppedByMigration(): boolean {
+    if (this.#stop === undefined || this.#isPaused) return false;
+    const { state } = this.#stop;
+    return state === undefined || state === "finish-migrate";
   }
 
   /** Call this with each of QEMU's events. */
@@ -69,6 +76,7 @@ export class OperatorPause {
     // Ignore the error: QEMU has ended.
     this.#asking = this.#client.execute("query-status").then(
       ({ status }) => {
+        if (this.#stop === stop) this.#stop.state = status;
         if (status === "io-error") this.#hasDiskFailed = true;
         if (this.#stop === stop && (status === "paused" || status === "io-error"))
           this.#isPaused = status === "paused";

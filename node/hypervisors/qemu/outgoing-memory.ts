@@ -264,7 +264,10 @@ export class QemuOutgoingMemory implements OutgoingMemory {
     this.#migration = await QemuMigration.begin(this.#client, {
       stream: await this.#options.openStream(),
       listener: {
-        onPass: (pass) => void this.#ask(pass),
+        onPass: (pass) => {
+          this.#limitTail();
+          void this.#ask(pass);
+        },
         onStatus: (status) => this.#changed(status),
       },
     });
@@ -422,7 +425,30 @@ export class QemuOutgoingMemory implements OutgoingMemory {
     const { unaskedStopMs = UNASKED_STOP_MS } = this.#options;
     const waitMs = Math.min(unaskedStopMs, this.#limit?.unaskedMsMax ?? unaskedStopMs);
     this.#unasked = setTimeout(() => this.#undoUnasked(), waitMs);
+    this.#lastPassEnded();
+  }
+
+  #lastPassEnded(): void {
     this.#passEnded({ number: (this.#passes.last?.number ?? 1) + 1, remainingBytes: 0, converged: true });
+  }
+
+  /**
+   * QEMU 9 and older report no status until they have written the tail, which never happens while the link is down.
+   * Allow the guest's whole limit for that: a tail on a slow link is worth waiting for.
+   */
+  #limitTail(): void {
+    if (this.#limit === undefined || !this.#writesUnaskedTail()) return;
+    clearTimeout(this.#unasked);
+    this.#unasked = setTimeout(() => {
+      if (!this.#writesUnaskedTail()) return;
+      this.#undoUnasked();
+      this.#lastPassEnded();
+    }, this.#limit.unaskedMsMax);
+  }
+
+  #writesUnaskedTail(): boolean {
+    const isActive = this.#migration?.status === "active" && this.#undoing === undefined;
+    return this.#state === "passes" && isActive && this.#pause.isStoppedByMigration;
   }
 
   /**

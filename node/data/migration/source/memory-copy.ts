@@ -240,7 +240,7 @@ export class MemoryCopy {
     source.keepTo?.({
       restBytesMax: () => judge.restBytesMax,
       isUrgent: () => judge.isUrgent,
-      unaskedMsMax: rules.isLimitChosen ? rules.goalMs : Number.POSITIVE_INFINITY,
+      unaskedMsMax: rules.isLimitChosen ? rules.goalMs : rules.limitMs,
       stopped: (agoMs) => this.#stopped(agoMs),
       resumed: () => {
         this.#standstill.end();
