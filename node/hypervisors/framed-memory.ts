@@ -27,6 +27,8 @@ export class FramedIncomingMemory implements IncomingMemory {
   readonly #frames = new FrameReader();
   #takenBytes = 0;
   #isWhole = false;
+  /** Counts the hypervisor's streams that were followed by another one. */
+  #droppedStreams = 0;
   #failure: Error | undefined;
   /** Set while the hypervisor completes the VM after the end of its stream. Never rejects. */
   #finishing: Promise<void> | undefined;
@@ -54,9 +56,13 @@ export class FramedIncomingMemory implements IncomingMemory {
   }
 
   async loaded(memoryBytes: number): Promise<void> {
+    const droppedBefore = this.#droppedStreams;
     while (this.#failure === undefined && this.#takenBytes < memoryBytes) await this.#changed.promise;
     if (this.#failure === undefined && this.#takenBytes > memoryBytes) {
-      await this.#fail(badStream("the memory stream is longer than announced"));
+      const error = badStream("the memory stream is longer than announced");
+      // The source has undone this freeze, and the next stream came in one write with the end of this one. Keep the VM.
+      if (this.#droppedStreams > droppedBefore) throw error;
+      await this.#fail(error);
     }
     if (this.#failure === undefined && !this.#isWhole)
       await this.#fail(badStream("the memory stream ends before it is complete"));
@@ -101,6 +107,7 @@ export class FramedIncomingMemory implements IncomingMemory {
     await this.#finishing;
     if (this.#failure !== undefined) throw this.#failure;
     this.#isWhole = false;
+    this.#droppedStreams += 1;
     await this.#taker.again();
   }
 

@@ -59,6 +59,18 @@ describe("if a hypervisor's stream begins again after a complete one", () => {
     expect(taker.said).toEqual(["first", "built", "again", "second", "built"]);
   });
 
+  it("the VM is kept if one write brings the end of an undone freeze and the next stream", async () => {
+    const taker = new SlowTaker();
+    taker.isBuilt();
+    const memory = new FramedIncomingMemory(taker);
+    const refused = expect(memory.loaded(first.length)).rejects.toThrow("longer than announced");
+    await memory.write(Buffer.concat([first, second]));
+    await refused;
+    taker.isBuilt();
+    await memory.loaded(first.length + second.length);
+    expect(taker.said).toEqual(["first", "again", "second", "built"]);
+  });
+
   it("a second memory stream is refused if the domain from the first one could not be built", async () => {
     const taker = new SlowTaker();
     const memory = new FramedIncomingMemory(taker);
