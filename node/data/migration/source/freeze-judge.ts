@@ -155,8 +155,11 @@ export class FreezeJudge {
 
   /** Call this when the stream flows again, and the guest runs. */
   goOn(): void {
+    const wasResting = this.#isResting;
     this.#isResting = false;
     this.#isFreezing = false;
+    // A lost link may have withdrawn a freeze before the hypervisor was asked. An idle guest makes no further pass.
+    if (wasResting) this.#lookAgain();
   }
 
   get #inFlightBytes(): number {

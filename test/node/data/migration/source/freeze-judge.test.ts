@@ -216,6 +216,21 @@ describe("over a link with a round trip of 40 ms", () => {
     },
   );
 
+  it("a guest that makes no further pass is reported as ready again after a lost link, unless it was thawed", async () => {
+    const { state, judge, carry } = stage();
+    carry(8 << 10);
+    judge.passed({ number: 1, remainingBytes: 0, converged: true, bufferedBytes: 0 });
+    const isToldAfterLoss = async (): Promise<boolean> => {
+      state.isReady = false;
+      await judge.rest();
+      judge.goOn();
+      return state.isReady;
+    };
+    expect(await isToldAfterLoss()).toBe(true);
+    judge.thawed();
+    expect(await isToldAfterLoss()).toBe(false);
+  });
+
   it("a guest does not wait for bytes that its hypervisor had buffered, and has dropped", () => {
     const { state, judge, carry } = stage();
     carry(8 << 10);
