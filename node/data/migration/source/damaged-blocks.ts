@@ -23,6 +23,11 @@ export class DamagedBlocks {
       for (const sets of [this.all, this.#untaken]) sets[vbd]!.addRange(start, count);
   }
 
+  /** Call this when the copy of the disks begins anew: it forgets the blocks that earlier rounds have taken. */
+  restart(): void {
+    this.#untaken = this.all?.map((blocks) => blocks.clone());
+  }
+
   /** Adds the blocks that were reported since the last call to a round's writes. */
   addTo(round: readonly BlockBitmap[]): void {
     for (const [vbd, blocks] of this.#untaken?.entries() ?? []) round[vbd]!.union(blocks);

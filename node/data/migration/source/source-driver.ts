@@ -298,6 +298,7 @@ export class SourceDriver {
   }
 
   async #startTracking(attempt: number): Promise<void> {
+    this.#damaged.restart();
     await this.#deps.attachment.beginWindow();
     await this.#deps.attachment.reserveForMigration?.();
     const tracked = this.#deps.attachment.startRounds();

@@ -18,7 +18,7 @@ import { GenerationLog } from "../../../../../protocol/generation-log.ts";
 import { MIGRATION_PROTOCOL } from "../../../../../protocol/limits.ts";
 import type { DestinationMessage, SourceMessage } from "../../../../../protocol/messages.ts";
 import type { SourceState } from "../../../../../protocol/source.ts";
-import { BLOCK_SIZE_BYTES } from "../../../../../protocol/units.ts";
+import { BLOCK_SIZE_BYTES, type BlockRun } from "../../../../../protocol/units.ts";
 import { SPARSE } from "../../../../../protocol/wire.ts";
 import { FileBlockStore } from "../../../../../storage/blocks/file-block-store.ts";
 import { within } from "../../../../../testnet/harness/waiting.ts";
@@ -48,6 +48,7 @@ async function startSource(
     inFlightBlocksMax,
     content = [],
     attachment,
+    guard,
     nowMs = () => 0,
     bandwidthMaxBytesPerSecond: bytesPerSecond,
   }: {
@@ -56,6 +57,7 @@ async function startSource(
     /** The blocks of the disk that are not zero. */
     content?: readonly number[];
     attachment?: Partial<Attachment>;
+    guard?: SourceDeps["guard"];
     nowMs?: () => number;
     bandwidthMaxBytesPerSecond?: number;
   },
@@ -82,6 +84,7 @@ async function startSource(
       log: NO_LOG,
       faults: new FaultPoints({ enabled: false }),
       attachment: { ...attachment, store: () => disk } as Partial<Attachment>,
+      guard,
       changed: () => undefined,
     } as Partial<SourceDeps> as SourceDeps,
     {
@@ -220,4 +223,48 @@ it("the link's pace counts no zero blocks, and none that the destination had alr
   expect(counts.found).toBeGreaterThan(24);
   expect(counts.sent + counts.found).toBe(0.75 * (BLOCK_COUNT - 128));
   expect(driver.state).toMatchObject({ trip: { pace: { last: { carriedBlocks: counts.sent } } } });
+});
+
+it("a block in doubt is sent again if the destination's daemon restarts before it is stored", async () => {
+  const runs = [{ start: 5, count: 1 }];
+  const sentAgain = Promise.withResolvers<readonly BlockRun[]>();
+  let sessions = 0;
+  await startSource(
+    async (channel) => {
+      const name = `s${++sessions}`;
+      const received = (message: SourceMessage): void => {
+        if (message.type === "begin") {
+          session.send({
+            type: "accept",
+            version: 1,
+            session: name,
+            copies: [{ kind: "none" }],
+            memoryTaken: 0,
+          });
+        } else if (message.type === "blocks") {
+          if (name === "s1") session.end(new Error("the daemon is restarted"));
+          else sentAgain.resolve(message.zeroes);
+        }
+      };
+      const session: Session<SourceMessage> = new Session(
+        channel,
+        { received, lost: () => undefined },
+        { decoder: codec.decodeSource(), vbdSizesBytes: [SIZE_BYTES] },
+      );
+      await session.read();
+    },
+    {
+      state: { phase: "negotiating", link: "down", attempt: 1 },
+      inFlightBlocksMax: 24,
+      guard: { undecided: () => [{ vbd: 0, runs }], toSend: async () => [], close: async () => undefined },
+      attachment: {
+        beginWindow: async () => undefined,
+        startRounds: () => [{ written: new BlockBitmap(BLOCK_COUNT) }],
+        stopRounds: () => undefined,
+        roundOf: () => undefined,
+        takeRound: () => [new BlockBitmap(BLOCK_COUNT)],
+      },
+    },
+  );
+  expect(await within("the block is sent again", sentAgain.promise, 10_000)).toEqual(runs);
 });
