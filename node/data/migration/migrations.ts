@@ -494,7 +494,7 @@ export class Migrations {
     if (domain.owner === self) this.#leaving.add(outgoing);
     else this.#outgoing.set(domain.id, outgoing);
     void outgoing.ended.then(() => this.#left(outgoing));
-    await outgoing.start(effects);
+    await outgoing.restore(effects);
   }
 
   async #restoreQueue(): Promise<void> {

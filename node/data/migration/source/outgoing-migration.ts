@@ -3,6 +3,7 @@
  * callers about the progress and the result.
  */
 
+import { messageOf } from "../../../../protocol/errors.ts";
 import { type PauseSettings, pauseRulesOf } from "../../../../protocol/pause-policy.ts";
 import {
   hasEnded,
@@ -12,11 +13,12 @@ import {
   type SourceState,
 } from "../../../../protocol/source.ts";
 import { isOffState } from "../../../../protocol/travelling-state.ts";
+import type { FdBlockStore } from "../../../../storage/blocks/fd-block-store.ts";
 import type { DomainRecord } from "../../../../storage/metadata/records.ts";
 import type { BandwidthRule, HopReport, MigrationSummary, Progress } from "../../../contract/api.ts";
 import { isOff } from "../../../hypervisors/hypervisor.ts";
 import type { Attachment } from "../../attachment/attachment.ts";
-import { CopyAttachment } from "../../attachment/copy-attachment.ts";
+import { CopyAttachment, type CopyFile, openCopy } from "../../attachment/copy-attachment.ts";
 import { FencedAttachment } from "../../attachment/fenced-attachment.ts";
 import { RestingAttachment } from "../../attachment/resting-attachment.ts";
 import { openingBlocks } from "../../domains/disks/qcow2-vbds.ts";
@@ -67,6 +69,11 @@ export class OutgoingMigration {
   #driver: SourceDriver | undefined;
   /** The disks of a VM that is off. Nothing else uses them, so the migration closes them. */
   #resting: Attachment | undefined;
+  /** Why a restored migration cannot open its disks; undefined once they are open. */
+  #diskProblem: string | undefined;
+  /** Resolves when a restored migration no longer waits for its disks. Never rejects. */
+  #awaitingDisks: Promise<void> | undefined;
+  readonly #stopping = new AbortController();
   readonly #initial: SourceState;
   readonly #records: HandoverRecords;
   readonly #placementNews = new PhaseNews(() => this.#deps.changed(this.#domain.id));
@@ -115,14 +122,17 @@ export class OutgoingMigration {
       pause: () => pauseRulesOf({ ...deps.link, ...this.pause }),
       zeroesSent: () => this.#driver?.meter.zeroBytes ?? 0,
     });
-    this.#patience = new Limit(stallTimeoutMs, () =>
-      this.#leaveOpen(this.problem ?? `${to} has not answered for ${stallTimeoutMs / 1000} s`),
-    );
+    this.#patience = new Limit(stallTimeoutMs, () => {
+      // The destination has just answered. The report follows when the guest that stayed here has ended.
+      if (hasArrived(this.state)) return;
+      this.#leaveOpen(this.problem ?? `${to} has not answered for ${stallTimeoutMs / 1000} s`);
+    });
   }
 
   /** Why the destination does not run the VM that was handed over to it, or no longer stores its blocks. */
   get problem(): string | undefined {
     const { state } = this;
+    if (this.#diskProblem !== undefined) return this.#diskProblem;
     return state.phase === "handing-over" || state.phase === "post-copy" ? state.problem : undefined;
   }
 
@@ -158,12 +168,60 @@ export class OutgoingMigration {
     return phase === "handing-over" || phase === "post-copy";
   }
 
-  /** Starts the migration. A new one has a `hook`, and throws MIGRATION_FAILED if that refuses it. */
-  async start(effects: readonly SourceEffect[], hook?: PreMigrate): Promise<void> {
+  /** Starts a new migration. Throws MIGRATION_FAILED if the hook refuses it. */
+  async start(effects: readonly SourceEffect[], hook: PreMigrate): Promise<void> {
+    await hook.ask();
+    await this.#drive(effects, await this.#attachment());
+  }
+
+  /**
+   * Continues a migration from the journal. After a handover, waits in the background for disks that cannot be opened:
+   * their storage may be mounted after the daemon has started, and the destination needs their blocks.
+   */
+  async restore(effects: readonly SourceEffect[]): Promise<void> {
+    const isRead = this.#initial.phase === "handing-over";
+    const attachment = isRead ? await this.#tryDisks() : await this.#attachment();
+    if (attachment !== undefined) return this.#drive(effects, attachment);
+    this.#awaitingDisks = this.#awaitDisks(effects).catch((error: unknown) => {
+      const facts = { migration: this.context.migration, reason: messageOf(error) };
+      this.#deps.log.error("a migration could not be continued after the restart", facts);
+    });
+  }
+
+  async #awaitDisks(effects: readonly SourceEffect[]): Promise<void> {
+    const { signal } = this.#stopping;
+    if (signal.aborted) return;
+    // As with a silent destination, `cancel` gets an answer, and other migrations go first.
+    this.#patience.see(true);
+    this.#turn.observe(this.state);
+    for (;;) {
+      await wait(this.#deps.link.reconnectDelayMs.max, signal);
+      if (signal.aborted) return;
+      const attachment = await this.#tryDisks();
+      if (attachment !== undefined)
+        return signal.aborted ? attachment.close() : this.#drive(effects, attachment);
+    }
+  }
+
+  /** Opens the disks. If that fails, notes the reason and returns undefined. */
+  async #tryDisks(): Promise<Attachment | undefined> {
+    const { hostName, log } = this.#deps;
+    try {
+      const attachment = await this.#attachment();
+      this.#diskProblem = undefined;
+      return attachment;
+    } catch (error) {
+      const reason = messageOf(error);
+      if (this.#diskProblem === undefined)
+        log.error("a migration waits for its disks", { migration: this.context.migration, reason });
+      this.#diskProblem = `${hostName} cannot open the VM's disks, and keeps trying: ${reason}`;
+      return undefined;
+    }
+  }
+
+  async #drive(effects: readonly SourceEffect[], attachment: Attachment): Promise<void> {
     const { domains, log, faults, clock, cores, network, keptMemory } = this.#deps;
     const { context } = this;
-    await hook?.ask();
-    const attachment = await this.#attachment();
     await this.#records.open();
     if (this.#initial.phase !== "negotiating") await this.#foretold.resume();
     const files = this.#initial.phase === "negotiating" ? await domains.vbds.filesOf(this.#domain) : [];
@@ -302,6 +360,8 @@ export class OutgoingMigration {
   }
 
   async stop(): Promise<void> {
+    this.#stopping.abort();
+    if (this.#awaitingDisks !== undefined) await this.#awaitingDisks;
     await this.#driver?.stop();
     await this.#resting?.close();
     this.#patience.see(false);
@@ -312,7 +372,8 @@ export class OutgoingMigration {
   /** Tells the caller why the migration has no result yet. The migration itself goes on as soon as it can. */
   #leaveOpen(reason: string): void {
     const { phase } = this.state;
-    const kind = phase === "handing-over" ? "undecided" : phase === "post-copy" ? "unfinished" : "failed";
+    const isThere = phase === "post-copy" || hasArrived(this.state);
+    const kind = phase === "handing-over" ? "undecided" : isThere ? "unfinished" : "failed";
     this.#settle.resolve({ kind, reason });
   }
 
@@ -362,7 +423,7 @@ export class OutgoingMigration {
     // how the migration ended.
     const isRead = phase === "handing-over";
     return new FencedAttachment(
-      CopyAttachment.open(isRead ? await domains.vbds.leftFilesOf(this.#domain) : []),
+      await openAll(isRead ? await domains.vbds.leftFilesOf(this.#domain) : []),
       generation,
     );
   }
@@ -512,5 +573,22 @@ export class OutgoingMigration {
       },
       { sync: false },
     );
+  }
+}
+
+/** True once the destination has the VM with all its blocks. */
+function hasArrived({ phase }: SourceState): boolean {
+  return phase === "finishing" || phase === "completed";
+}
+
+/** Opens all files for reading, or none, so that repeated tries leave no descriptors open. */
+async function openAll(files: readonly CopyFile[]): Promise<CopyAttachment> {
+  const stores: FdBlockStore[] = [];
+  try {
+    for (const file of files) stores.push(openCopy(file));
+    return CopyAttachment.of(stores);
+  } catch (error) {
+    await Promise.allSettled(stores.map((store) => store.close()));
+    throw error;
   }
 }
