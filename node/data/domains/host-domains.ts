@@ -165,9 +165,10 @@ export class HostDomains {
   /**
    * Makes sure that the open disks are those of the VM's present guest, detects disks that have grown, and returns the
    * VM's updated record. Call it before you use the disks, and hold the VM's lock. Throws VBD_REPLACED, VBD_RESIZED if a
-   * disk has become smaller, and HYPERVISOR_FAILED if a running guest cannot be told the new size.
+   * disk has become smaller, HYPERVISOR_FAILED if a running guest cannot be told the new size, and MIGRATION_BUSY.
    */
   async fit(record: DomainRecord, { isHurried = false } = {}): Promise<DomainRecord> {
+    await this.vbds.refuseIncomplete(record);
     return fitToGuest(this, this.#deps, await this.disks.follow(record, { isHurried }));
   }
 
@@ -646,11 +647,11 @@ export class HostDomains {
 
   /**
    * Closes an ended VM's disks. If all its writes are known, also stores the files' identity, by which later changes
-   * are detected.
+   * are detected. In post-copy the disks stay open, because their missing blocks still arrive.
    */
   async #closeEnded(record: DomainRecord, { isKnown }: { isKnown: boolean }): Promise<void> {
     const attachment = this.vbds.attachment(record.id);
-    if (attachment === undefined) return;
+    if (attachment === undefined || (await this.vbds.postCopyOf(record)) !== undefined) return;
     // Flush first. Otherwise a loss of power could change the files later, which would look like another program's
     // writes.
     if (isKnown) await attachment.flush().catch(() => undefined);
@@ -658,10 +659,10 @@ export class HostDomains {
     else await this.vbds.close(record.id);
   }
 
-  /** Closes the disks of a VM that ended by itself. Other processes may have written to them since. */
+  /** Closes the disks of a VM that ended by itself, except in post-copy. Other processes may have written to them since. */
   async closeLeft(record: DomainRecord): Promise<void> {
     const left = this.vbds.attachment(record.id);
-    if (left === undefined) return;
+    if (left === undefined || (await this.vbds.postCopyOf(record)) !== undefined) return;
     if (!hasEnded(await this.hypervisor(record.hypervisor).status(record.id))) return;
     const isKnown = await this.beginLastWindow(record.id);
     if (isKnown) await left.distrustChanged();

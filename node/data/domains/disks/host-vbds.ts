@@ -10,6 +10,7 @@ import { BlockBitmap } from "../../../../protocol/block-bitmap.ts";
 import { assert, messageOf } from "../../../../protocol/errors.ts";
 import { diskLayersOf, layerName } from "../../../../protocol/layers.ts";
 import type { DomainDescription } from "../../../../protocol/messages.ts";
+import { isOffState, unpacked } from "../../../../protocol/travelling-state.ts";
 import { blockCountOf } from "../../../../protocol/units.ts";
 import { readLayout } from "../../../../storage/blocks/qcow2-layout.ts";
 import { currentBootId } from "../../../../storage/files/boot-id.ts";
@@ -103,11 +104,35 @@ export class HostVbds {
     return this.guestFiles(domain)?.displacements ?? (refusal === undefined ? [] : [refusal]);
   }
 
-  /** Opens and exports the VM's disks. Throws NOT_OWNER if this host does not own the VM, and VBD_REPLACED. */
+  /**
+   * Returns the id of the migration that has brought the VM here, while its disks may lack blocks. Only that migration's
+   * attachment knows which ones. Asks the journal, because after a restart the migration may not have gone on yet.
+   */
+  async postCopyOf({ id, generation }: DomainRecord): Promise<string | undefined> {
+    for (const { role, domain, record } of await this.#deps.metadata.journal.list()) {
+      if (role !== "destination" || domain !== id || record.phase !== "owner") continue;
+      // A VM that moves while it is off has all its blocks before the handover.
+      const hasPostCopy = !isOffState(unpacked(record.domain).state);
+      if (hasPostCopy && record.generation + 1 === generation) return record.migration;
+    }
+    return undefined;
+  }
+
+  /** Throws MIGRATION_BUSY if the VM's disks may lack blocks, and its migration has not opened them yet. */
+  async refuseIncomplete(record: DomainRecord): Promise<void> {
+    const migration = this.#attachments.has(record.id) ? undefined : await this.postCopyOf(record);
+    if (migration !== undefined) throw new NodeError("MIGRATION_BUSY", { domain: record.name, migration });
+  }
+
+  /**
+   * Opens and exports the VM's disks. Throws NOT_OWNER if this host does not own the VM, VBD_REPLACED, and
+   * MIGRATION_BUSY.
+   */
   async open(record: DomainRecord, incoming?: NbdAttachmentOptions["incoming"]): Promise<Attachment> {
     this.#refuseForeign(record);
     const open = this.#attachments.get(record.id);
     if (open !== undefined) return open;
+    if (incoming === undefined) await this.refuseIncomplete(record);
     const hypervisor = hypervisorOf(this.#deps, record.hypervisor);
     const doubts = incoming === undefined ? await this.#doubtsOf(record) : undefined;
     const options = { ...(doubts && { doubts }), ...(incoming && { incoming }) };

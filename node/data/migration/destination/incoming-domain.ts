@@ -12,6 +12,7 @@ import { isOffState, type TravellingState } from "../../../../protocol/travellin
 import { byteRangeOf, type Generation } from "../../../../protocol/units.ts";
 import { FdByteFile } from "../../../../storage/files/byte-file.ts";
 import { isPresent } from "../../../../storage/files/missing.ts";
+import { dropPageCache } from "../../../../storage/files/page-cache.ts";
 import { sizeOfPath } from "../../../../storage/files/path-size.ts";
 import { PresenceLog } from "../../../../storage/logs/presence-log.ts";
 import { presentPoint } from "../../../../storage/metadata/point-repository.ts";
@@ -45,6 +46,7 @@ import { renameCopies, renamesOf } from "../../domains/copies/renamed-copies.ts"
 import { setAsideFolders } from "../../domains/copies/undo-files.ts";
 import type { DiskSums } from "../../domains/disks/disk-sums.ts";
 import { refuseOtherFile, shortenClosed, withFormats } from "../../domains/disks/qcow2-vbds.ts";
+import { isReplacedByHand, twinsOf } from "../../domains/guests/twins.ts";
 import type { HostDomains } from "../../domains/host-domains.ts";
 import type { Hooks } from "../../hooks/hooks.ts";
 import type { PrecopyUndo } from "../../replication/precopy-undo.ts";
@@ -189,6 +191,9 @@ export class DomainReception {
       .filter(({ vbd }) => choices[vbd]?.rung === "bitmaps");
     for (const { vbd, ...copy } of this.trusted)
       await this.#deps.markKnownDamage({ ...copy, domain: domain.id, disk: vbds[vbd]!.name });
+    // After a failed flush, the cache has blocks that the disk lacks. Their hashes would match, so they would not be sent.
+    for (const [vbd, { path }] of vbds.entries())
+      if (choices[vbd]?.rung === "hashes") await dropPageCache(path);
     const { room } = this.#deps;
     const { migration } = this.#incoming;
     room.begin(
@@ -259,10 +264,7 @@ export class DomainReception {
     const { metadata, self, clock, domains } = this.#deps;
     const { domain } = this.#incoming;
     await this.#closeBegun();
-    if (copies !== undefined) {
-      await copies.flush();
-      await copies.close();
-    }
+    await copies?.flush().finally(() => copies.close());
     const about = { domain: domain.id, migration: this.#incoming.migration };
     await domains.vbds.gate.settle(domain.id);
     const restored = await restoreFormerCopies(this.#deps, domain.id);
@@ -336,6 +338,7 @@ export class DomainReception {
       if (isQcow2) refuseOtherFile(path, layer);
     await domains.layers.place(domain);
     if (this.#isOff) {
+      await this.#endStrayGuest();
       const resting = domains.hypervisor(domain.hypervisor).manager?.resting;
       await resting?.forgetStay(spec);
       await resting?.leaves(spec);
@@ -345,6 +348,17 @@ export class DomainReception {
     this.#hasReceivedGuest = true;
     domains.vbds.reserve(spec, generation + 1);
     return domains.hypervisor(domain.hypervisor).migrateIn(spec);
+  }
+
+  /** Ends a guest that an interrupted fence has left here. `start` would resume its old memory on the new disks. */
+  async #endStrayGuest(): Promise<void> {
+    const { domains, metadata, self } = this.#deps;
+    const record = this.#record();
+    const hypervisor = domains.hypervisor(record.hypervisor);
+    if ((await hypervisor.status(record.id)).state !== "suspended") return;
+    // A libvirt guest with this UUID may belong to another VM.
+    if ((await twinsOf(metadata, hypervisor, record)).some(({ owner }) => owner === self)) return;
+    if (!(await isReplacedByHand(metadata, hypervisor, record))) await hypervisor.destroy(record.id);
   }
 
   async hasGuestEnded(): Promise<boolean> {

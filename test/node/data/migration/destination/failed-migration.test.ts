@@ -1,9 +1,22 @@
 /** A migration that fails leaves the destination's recovery point usable, and a guest that ends there leaves a way out. */
 
-import { readdirSync } from "node:fs";
-import { expect, test } from "vitest";
+import {
+  closeSync,
+  openSync,
+  readdirSync,
+  readFileSync,
+  readlinkSync,
+  rmSync,
+  truncateSync,
+  writeFileSync,
+} from "node:fs";
+import { join } from "node:path";
+import { expect, onTestFinished, test } from "vitest";
 import type { FaultPoint } from "../../../../../node/errors/fault-points.ts";
+import { quietly } from "../../../../../protocol/errors.ts";
 import { BLOCK_SIZE_BYTES } from "../../../../../protocol/units.ts";
+import { loopDeviceOn } from "../../../../loop-devices.ts";
+import { lackFor, SmallDisk } from "../../../../small-disk.ts";
 import type { MemoryConnection } from "../../../transport/memory-network.ts";
 import { type HostsOptions, type RunningHost, startHosts } from "../../data-hosts.ts";
 
@@ -61,6 +74,49 @@ async function killAt({ alpha, beta, id }: Stage, victim: RunningHost, step: Fau
   alpha.migrate(id, beta).catch(() => undefined);
   await reached.promise;
   await victim.kill();
+}
+
+/** Lets the guest write just before its freeze, so that blocks are left for post-copy. */
+function writeAtFreeze({ alpha, id }: Stage): void {
+  const { hypervisor } = alpha;
+  const migrateOut = hypervisor.migrateOut.bind(hypervisor);
+  hypervisor.migrateOut = async (domain) => {
+    const memory = await migrateOut(domain);
+    const freeze = (): Promise<void> =>
+      alpha.write(id, { block: 3, byte: 3, count: 250 }).then(() => memory.freeze());
+    return { ...memory, freeze };
+  };
+}
+
+/** Both daemons are killed after the handover. Beta owns the VM, and lacks blocks. */
+async function killedInPostCopy(): Promise<Stage> {
+  const stage = await replicated();
+  writeAtFreeze(stage);
+  await killAt(stage, stage.beta, "destination-owner-persisted");
+  await stage.alpha.kill();
+  return stage;
+}
+
+/** Starts the source again, and waits until the migration is over. */
+async function finishPostCopy({ alpha, beta }: Stage): Promise<void> {
+  await alpha.start();
+  await expect.poll(() => beta.parts.metadata.journal.list(), { interval: 5, timeout: 10_000 }).toEqual([]);
+}
+
+/** Starts beta, whose migration then waits for the other hosts. The returned function lets it go on. */
+async function startUnanswered({ beta, id }: Stage): Promise<() => Promise<void>> {
+  const answer = Promise.withResolvers<string[]>();
+  await beta.start({ control: { mayRun: () => answer.promise } });
+  return async () => {
+    answer.resolve([]);
+    await expect.poll(() => beta.parts.migrations.incoming(id)?.phase, { interval: 5 }).toBe("post-copy");
+  };
+}
+
+function descriptorsOf(path: string): string[] {
+  return readdirSync("/proc/self/fd").filter(
+    (fd) => quietly(() => readlinkSync(`/proc/self/fd/${fd}`)) === path,
+  );
 }
 
 test("the replica's point can be adopted after a failed migration", async () => {
@@ -164,14 +220,7 @@ test("a VM that has arrived completely is adopted with its guest, and is not rol
 test("a waiting guest whose disks lack blocks is ended, and the VM boots from the point", async () => {
   const stage = await replicated();
   const { alpha, beta, id } = stage;
-  const { hypervisor } = alpha;
-  const migrateOut = hypervisor.migrateOut.bind(hypervisor);
-  hypervisor.migrateOut = async (domain) => {
-    const memory = await migrateOut(domain);
-    const freeze = (): Promise<void> =>
-      alpha.write(id, { block: 3, byte: 3, count: 250 }).then(() => memory.freeze());
-    return { ...memory, freeze };
-  };
+  writeAtFreeze(stage);
   await killAt(stage, alpha, "source-after-handover-persist");
   beta.hypervisor.guests.set(id, "suspended");
   expect((await beta.service.recovery.testify(id)).incoming?.missingBlocks).toBeGreaterThan(0);
@@ -223,6 +272,91 @@ test("a paused guest that ends after the handover fails the migration too", asyn
     void (step === "destination-owner-persisted" && beta.hypervisor.guests.clear());
   await expect(alpha.migrate(id, beta)).rejects.toMatchObject({ code: "MIGRATION_NOT_BOOTED" });
 });
+
+test.each(["a plan", "a failed boot"])("post-copy without a guest outlasts %s", async (event) => {
+  const stage = await killedInPostCopy();
+  const { beta, id } = stage;
+  const { hypervisor } = beta;
+  hypervisor.guests.clear();
+  await beta.start();
+  await expect.poll(() => beta.parts.migrations.incoming(id)?.phase, { interval: 5 }).toBe("post-copy");
+  if (event === "a plan") await beta.parts.domains.writesOf(await beta.parts.domains.mine(id));
+  else {
+    const { start } = hypervisor;
+    hypervisor.start = () => Promise.reject(new Error("no such bridge"));
+    await expect(beta.service.recovery.carryOutAlone(id)).rejects.toThrow("no such bridge");
+    hypervisor.start = start;
+  }
+  await beta.service.recovery.carryOutAlone(id);
+  expect(beta.parts.domains.vbds.attachment(id)?.missing()[0]?.population).toBeGreaterThan(0);
+  await beta.write(id, { block: 4, byte: 9 });
+  await finishPostCopy(stage);
+  const expected = (await stage.alpha.disk(id)).fill(9, 4 * BLOCK_SIZE_BYTES, 5 * BLOCK_SIZE_BYTES);
+  expect((await beta.disk(id)).equals(expected)).toBe(true);
+});
+
+test("disks that lack blocks are neither opened nor resized before their migration goes on", async () => {
+  const stage = await killedInPostCopy();
+  const { alpha, beta, id } = stage;
+  const goOn = await startUnanswered(stage);
+  const { domains } = beta.parts;
+  const busy = { code: "MIGRATION_BUSY" };
+  await expect(domains.writesOf(await domains.mine(id))).rejects.toMatchObject(busy);
+  await expect(beta.service.recovery.carryOutAlone(id)).rejects.toMatchObject(busy);
+  const larger = { vbd: "root", sizeBytes: 2 << 20 };
+  await expect(beta.service.domains.resize(id, larger)).rejects.toMatchObject(busy);
+  await goOn();
+  await finishPostCopy(stage);
+  expect((await beta.disk(id)).equals(await alpha.disk(id))).toBe(true);
+});
+
+test("a shutdown leaves the disks open for a migration that has gone on meanwhile", async () => {
+  const stage = await killedInPostCopy();
+  const { alpha, beta, id } = stage;
+  const goOn = await startUnanswered(stage);
+  beta.hypervisor.shutdown = () => goOn().then(() => beta.hypervisor.destroy(id));
+  await beta.parts.domains.stop(id);
+  await finishPostCopy(stage);
+  expect((await beta.disk(id)).equals(await alpha.disk(id))).toBe(true);
+});
+
+test("a VM that arrives while it is off ends the guest that an interrupted fence has left", async () => {
+  const { alpha, beta, id } = await replicated();
+  await alpha.parts.domains.stop(id);
+  beta.hypervisor.guests.set(id, "suspended");
+  await alpha.migrate(id, beta);
+  expect(beta.hypervisor.guests.has(id)).toBe(false);
+});
+
+test.skipIf(lackFor("ext4"))(
+  "blocks that a failed flush has left only in the cache are sent again",
+  async () => {
+    // A thin volume whose pool is full: a write succeeds, and its flush fails.
+    const pool = new SmallDisk("ext4");
+    onTestFinished(() => pool.remove());
+    const [image, sizeBytes] = [join(pool.path, "volume"), 1 << 20];
+    writeFileSync(image, "");
+    truncateSync(image, sizeBytes);
+    using volume = loopDeviceOn(image);
+    const ballast = pool.fill();
+    // Linux drops a device's cache at its last close.
+    const holder = openSync(volume.path, "r");
+    onTestFinished(() => closeSync(holder));
+
+    const { alpha, beta } = await startHosts();
+    const id = await alpha.create({ vbds: [{ name: "root", sizeBytes }] });
+    await alpha.write(id, { block: 0, byte: 1, count: 64 });
+    const copy = { domain: id, name: "root", path: volume.path, sizeBytes, exportToken: "t" };
+    await beta.parts.metadata.journal.commit({ vbds: [copy] });
+    await beta.parts.domains.vbds.gate.accept([copy]);
+    await expect(alpha.migrate(id, beta)).rejects.toThrow();
+    await expect.poll(() => descriptorsOf(volume.path), { interval: 5 }).toEqual([`${holder}`]);
+
+    rmSync(ballast);
+    expect(await alpha.migrate(id, beta)).toMatchObject({ rung: "hashes" });
+    expect(readFileSync(image).equals(await alpha.disk(id))).toBe(true);
+  },
+);
 
 test("a destination whose guest has ended takes no handover, and keeps its point when it gives the VM back", async () => {
   const stage = await replicated();
