@@ -267,12 +267,16 @@ export class BackupFolder {
       throw error;
     }
     await this.#finish(next);
-    await dropLayers(this.path, { former: { config: former.config ?? "" }, present: settings });
+    const lacked = await dropLayers(this.path, {
+      former: { config: former.config ?? "" },
+      present: settings,
+    });
     const isFirst = former.point === undefined;
     const isBesideGuests = spaceAt(this.path, backup.reserves ?? []).reserveBytes > 0;
     return [
       ...this.#damageNotes(),
       ...this.#notes,
+      ...lacked,
       ...(aside === undefined
         ? []
         : [

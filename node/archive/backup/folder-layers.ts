@@ -6,7 +6,7 @@
 import { lstatSync } from "node:fs";
 import { rm, utimes } from "node:fs/promises";
 import { join } from "node:path";
-import { type Layer, layerName, layersOf } from "../../../protocol/layers.ts";
+import { fileLayerOf, type Layer, layerName, layersOf } from "../../../protocol/layers.ts";
 import { BLOCK_SIZE_BYTES } from "../../../protocol/units.ts";
 import { isZero } from "../../../storage/blocks/digests.ts";
 import { LayerWriter, PIECE_BYTES, storedSha256, WrongLayer } from "../../../storage/blocks/layer-file.ts";
@@ -83,17 +83,27 @@ async function copyLayer(path: string, layer: ServedLayer, { socketPath, take }:
   }
 }
 
-/** Deletes the layers of the former backup that neither the present one nor another image in the folder needs. */
+/**
+ * Deletes the layers of the former backup that neither the present one nor another image in the folder needs. Keeps a CD
+ * or kernel that the present backup lacks although its settings name it, and returns a note for each.
+ */
 export async function dropLayers(
   folder: string,
   { former, present }: { former: { config: string }; present: { config: string } },
-): Promise<void> {
-  const needed = new Set(layersOf(present).map(layerName));
+): Promise<string[]> {
+  const lacked = layersOf(former)
+    .filter((layer) => "file" in layer)
+    .filter(({ file }) => present.config.includes(JSON.stringify(file)) && !fileLayerOf(present, file));
+  const needed = new Set([...layersOf(present), ...lacked].map(layerName));
   const spare = layersOf(former)
     .map(layerName)
     .filter((name) => !needed.has(name));
   for (const name of spare) await rm(sumFilesOf(join(folder, name))[0], { force: true });
   for (const path of unnamedAmong(spare.map((name) => join(folder, name)))) await rm(path, { force: true });
+  return lacked.map(
+    (layer) =>
+      `${layer.file} is missing on the host; its last backup stays in ${join(folder, layerName(layer))} until you delete it`,
+  );
 }
 
 /** Writes the sums of the layer's blocks, so that a check can read a part. Returns undefined if its SHA-256 is wrong. */

@@ -101,7 +101,7 @@ export class Backups implements BackupSide {
       const socketPath = await this.#serve(backup, instant, { changed, layers: stores });
       const { id: domain, name, hypervisor, memoryBytes } = instant.domain;
       const leftOut = source === "copy" ? undefined : this.#deps.domains.saveWarnings.get(domain);
-      const warning = leftOut === undefined ? (instant.warning ?? damage) : warningText(leftOut);
+      const warning = [leftOut && warningText(leftOut), instant.warning, damage].filter(Boolean).join("; ");
       return {
         domain,
         name,
@@ -109,7 +109,7 @@ export class Backups implements BackupSide {
         atMs: instant.atMs,
         source,
         socketPath,
-        ...(warning !== undefined && { warning }),
+        ...(warning !== "" && { warning }),
         ...(instant.changed && { since: request.since! }),
         ...(request.since !== undefined && !instant.changed && { whyWhole: instant.whyWhole ?? NO_MARK }),
         // The name of a replica's recovery point begins with its generation.
