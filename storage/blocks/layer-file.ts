@@ -171,7 +171,7 @@ export class LayerWriter {
     this.offset += bytes.length;
     if (this.#unsyncedBytes < SYNC_EVERY_BYTES) return;
     this.#unsyncedBytes = 0;
-    await this.#file.datasync();
+    await this.#file.datasync().catch((error: unknown) => this.#discardUnsynced(error));
   }
 
   /** Verifies the file and gives it its final name. `below`: the only backing file allowed. Throws `WrongLayer`. */
@@ -183,7 +183,7 @@ export class LayerWriter {
     const other = format === "qcow2" ? otherFileOf(partOf(this.#path), below) : undefined;
     if (other !== undefined)
       await this.#discard(`it names a ${other} that is not among the VM's base images`);
-    await this.#file.sync();
+    await this.#file.sync().catch((error: unknown) => this.#discardUnsynced(error));
     await rename(partOf(this.#path), this.#path);
     // Make the file read-only last, or a non-root daemon could not reopen it after a crash. Ignore errors: a backup's
     // file system may have no modes, and the mode is 0600 already.
@@ -199,6 +199,15 @@ export class LayerWriter {
   async #discard(reason: string): Promise<never> {
     await rm(partOf(this.#path), { force: true });
     throw new WrongLayer(reason);
+  }
+
+  /**
+   * Deletes the temporary file after a failed sync, and throws that error. The next writer would find the lost bytes in
+   * the page cache, and its sync would succeed.
+   */
+  async #discardUnsynced(error: unknown): Promise<never> {
+    await rm(partOf(this.#path), { force: true }).catch(() => undefined);
+    throw error;
   }
 }
 

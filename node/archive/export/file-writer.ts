@@ -95,6 +95,8 @@ export class FileWriter implements ExportTarget {
       if (isEncrypted) this.#passphrase = await passphrase(true);
       return;
     }
+    // The earlier attempt may have ended with a failed sync.
+    await this.#file.dropCached();
     const { records, first } = await Records.open(this.#file, {
       passphrase: () => passphrase(false),
       anew: ANEW,

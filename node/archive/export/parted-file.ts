@@ -8,6 +8,7 @@ import { constants } from "node:fs";
 import { type FileHandle, open, rm } from "node:fs/promises";
 import { dirname } from "node:path";
 import { errnoOf } from "../../../storage/errors.ts";
+import { dropPageCache } from "../../../storage/files/page-cache.ts";
 import { whyNotOwn } from "../../system/own-file.ts";
 import { badFile } from "./file-errors.ts";
 
@@ -127,6 +128,11 @@ export class PartedFile {
 
   async sync(): Promise<void> {
     await this.#parts.at(-1)!.file.datasync();
+  }
+
+  /** Makes later reads go to the disk. After a failed sync, the page cache has bytes that the disk lacks. */
+  async dropCached(): Promise<void> {
+    for (const { file } of this.#parts) await dropPageCache(`/proc/self/fd/${file.fd}`);
   }
 
   async close(): Promise<void> {

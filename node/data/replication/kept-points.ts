@@ -50,6 +50,8 @@ export class KeptPoints {
   readonly #deps: KeptPointsDeps;
   readonly #pins = new Map<string, Pin[]>();
   readonly #ofChecks = new WeakSet<Pin>();
+  /** The names of undo logs that are in use, although no record has them yet. */
+  readonly #spared = new Set<string>();
 
   constructor(deps: KeptPointsDeps) {
     this.#deps = deps;
@@ -159,6 +161,12 @@ export class KeptPoints {
 
   async endPins(domain: string, reason: string): Promise<void> {
     await this.#end(await this.#locked(domain, async () => this.#pinsOf(domain)), reason);
+  }
+
+  /** Keeps the undo logs of this name until the returned function is called. Call that once a record has the name. */
+  spareLogs(undo: string): () => void {
+    this.#spared.add(undo);
+    return () => void this.#spared.delete(undo);
   }
 
   /**
@@ -438,7 +446,7 @@ export class KeptPoints {
       const arriving = (await presentPoint(metadata, { domain, self }))?.arriving?.undo;
       for (const pin of this.#pinsOf(domain))
         if (held === undefined || !(await pin.follow(held, arriving).catch(() => false))) lost.push(pin);
-      const needed = (held?.older ?? []).map(({ undo }) => undo);
+      const needed = [...(held?.older ?? []).map(({ undo }) => undo), ...this.#spared];
       await removeUndoLogs(paths, domain, arriving === undefined ? needed : [...needed, arriving]);
     });
     await this.#end(

@@ -100,6 +100,8 @@ export class PointReception {
   /** How many points the source wants kept; undefined if it has not said that. */
   #keep: number | undefined;
   #isFrozen = false;
+  /** See `KeptPoints.spareLogs`. */
+  #endSparing: (() => void) | undefined;
 
   constructor(
     deps: ReceptionDeps & RearrangementDeps,
@@ -150,15 +152,17 @@ export class PointReception {
     const isOther = known !== undefined && (hasReplacedVbd(known, domain) || hasOtherBase(known, domain));
     if (isOther && rearrangement === undefined) whole = undefined;
     // If the daemon was killed during a point, other programs' writes cannot be detected. So the source compares the
-    // replica.
+    // replica. A failed sync leaves the same record.
     const wasKilled = record?.arriving !== undefined && record.arriving.left === undefined;
     // The source does not see an import, so the replica gets a new state, and the source compares it next time.
     const newState = end === undefined ? randomUUID() : stateFrom(randomUUID(), end);
     // Nothing proves that the new files of a rearrangement are as an earlier session has left them.
     const keepsState = isOwn && !wasKilled && !this.#isFromFile && rearrangement === undefined;
     this.#state = keepsState ? record.state : newState;
-    const held = await kept.held(domain.id);
     const undo = record?.arriving?.undo ?? randomUUID();
+    // `held` takes the lock, so any deletion of logs that does not know this name has ended afterwards.
+    this.#endSparing = kept.spareLogs(undo);
+    const held = await kept.held(domain.id);
     const sums = await this.#deps.domains.vbds.sums.editCopy(domain.id);
     this.#sums = sums;
     const beforeGrowth = (): Promise<void> => this.#markGrowing(whole, undo, held);
@@ -175,6 +179,8 @@ export class PointReception {
         sums: sums.of(files[index]!, { isNew: created.includes(files[index]!.name) }),
       })),
     );
+    // An earlier point, import or migration may have ended with a failed sync.
+    if (!keepsState && !isReplica) await this.#writer.dropCached();
     const logs = files.map(({ name }) =>
       rearrangement?.overwrites(name) === false ? undefined : paths.undoLog(domain.id, name, undo),
     );
@@ -192,6 +198,7 @@ export class PointReception {
       undo,
       created,
     });
+    this.#endSparing();
     room.begin(migration, [...files.map(({ path }) => path), ...logs.filter((log) => log !== undefined)]);
     // An earlier session has labelled the replica as receiving. If it has written nothing, the replica is as the VM left it.
     const isStillAtEnd =
@@ -260,15 +267,33 @@ export class PointReception {
   }
 
   async close(): Promise<void> {
+    this.#endSparing?.();
     try {
+      const isDurable = await this.#flushInterrupted();
       await this.#writer.close();
-      await this.#noteLeft();
+      if (isDurable) await this.#noteLeft();
     } finally {
       if (this.#files.length > 0) await this.#deps.domains.vbds.gate.settle(this.#begin.domain.id);
       for (const file of this.#files) file.close();
       await this.#sums?.close();
     }
     this.#deps.room.leave(this.#begin.migration);
+  }
+
+  /**
+   * Syncs the blocks of an interrupted point, which the source counts as stored. Returns false if some may be lost. The
+   * replica is then left as after a kill, so that the source compares it.
+   */
+  async #flushInterrupted(): Promise<boolean> {
+    if (this.#arriving === undefined) return true;
+    try {
+      await this.#writer.flushWritten();
+      return true;
+    } catch (error) {
+      const { id: domain } = this.#begin.domain;
+      this.#deps.log.warn("a replica could not be synced; the next point compares it", { domain, error });
+      return false;
+    }
   }
 
   /**

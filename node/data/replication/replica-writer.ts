@@ -11,6 +11,7 @@ import { BLOCKS_PER_MESSAGE_MAX } from "../../../protocol/limits.ts";
 import type { VbdIndex } from "../../../protocol/messages.ts";
 import { BLOCK_SIZE_BYTES, type BlockRun, byteRangeOf } from "../../../protocol/units.ts";
 import type { BlockStore } from "../../../storage/blocks/block-store.ts";
+import type { FdBlockStore } from "../../../storage/blocks/fd-block-store.ts";
 import { recycle } from "../../../storage/blocks/lane-buffers.ts";
 import { knownZeroes } from "../../../storage/blocks/zero-parts.ts";
 import type { SpaceMeter } from "../../../storage/files/free-space.ts";
@@ -36,7 +37,7 @@ type WriterOptions = { session: string; onFailure(error: unknown): Promise<void>
 type Space = { folder: string; meter: SpaceMeter };
 
 type OpenDisk = {
-  file: SummedStore;
+  file: SummedStore<FdBlockStore>;
   bulk: BulkData;
   /** Undefined for a device, which has all its space. */
   space: Space | undefined;
@@ -162,6 +163,17 @@ export class ReplicaWriter {
     await this.idle();
     for (const { file } of this.#disks) file.acceptCompared();
     await this.#flushFiles();
+  }
+
+  /** Call this when the point was interrupted. Resolves when the written blocks are durable. Rejects if any was lost. */
+  async flushWritten(): Promise<void> {
+    await Promise.allSettled(this.#writing);
+    await this.#flushFiles();
+  }
+
+  /** Makes later reads go to the disks. After a failed sync, the page cache has blocks that the disks lack. */
+  async dropCached(): Promise<void> {
+    await Promise.all(this.#disks.map(({ file }) => file.file.dropAllCached()));
   }
 
   /** Closes the replica's files and undo logs. Idempotent. */

@@ -1,7 +1,7 @@
 /** Tests the older points of a copy: which ones stay, how they are read, and how the copy goes back to one. */
 
 import { hash, randomUUID } from "node:crypto";
-import {
+import fs, {
   chmodSync,
   copyFileSync,
   existsSync,
@@ -14,8 +14,9 @@ import {
   utimesSync,
   writeFileSync,
 } from "node:fs";
+import { syncBuiltinESMExports } from "node:module";
 import { join } from "node:path";
-import { afterEach, beforeEach, expect, test } from "vitest";
+import { afterEach, beforeEach, expect, onTestFinished, test, vi } from "vitest";
 import { setAsideFolders } from "../../../../node/data/domains/copies/undo-files.ts";
 import { identified } from "../../../../node/data/domains/disks/vbd-identity.ts";
 import { tellSchedules } from "../../../../node/data/replication/keeper-requests.ts";
@@ -345,6 +346,22 @@ test("on a full disk, a smaller `keep` frees space without a new point", async (
   await hosts.points.removeLeftOver(ID);
   expect([await names(), undoFiles()]).toEqual([["3.4"], []]);
   expect(digests(hosts.beta.disks())).toEqual(wholes.get("3.4"));
+});
+
+test("a smaller `keep` spares the undo logs of a point that is just beginning", async () => {
+  await send(5, 5);
+  const { fdatasync } = fs;
+  // The first sync is that of a new undo log, which no record names yet.
+  const spy = vi.spyOn(fs, "fdatasync").mockImplementationOnce((fd, done) => {
+    void tell({ everyMs: 60_000, keep: 4 }).then(() => fdatasync(fd, done));
+  });
+  syncBuiltinESMExports();
+  onTestFinished(() => {
+    spy.mockRestore();
+    syncBuiltinESMExports();
+  });
+  await send(1, 4);
+  expect(await names()).toEqual(["3.6", "3.5", "3.4", "3.3"]);
 });
 
 test("`purge` deletes a first copy that was cut short, once its protection has ended", async () => {
