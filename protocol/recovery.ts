@@ -235,7 +235,7 @@ function outdoing(mine: Testimony, said: Generation): { adoption: Adoption; beca
   // Ignore an implausibly high generation: it is false, and outbidding it could use up the generation numbers.
   const outdone = said > generation + GENERATION_JUMP_MAX ? generation : said;
   return {
-    adoption: { from: livingOf(mine), generation: Math.max(generationAbove(mine), outdone + 1) },
+    adoption: ownersAdoption(mine, Math.max(generationAbove(mine), outdone + 1)),
     because: `another host reportedly owns generation ${said} of the VM`,
   };
 }
@@ -281,7 +281,7 @@ function ownOlderState(mine: Testimony, theirs: Testimony, heard: Generation): D
     do: "wait",
     isOlder: true,
     because: `this host has generation ${claim!.generation} of the VM, but has already run the later generation ${had}`,
-    adoption: { from: livingOf(mine), generation: Math.max(generationAbove(mine, theirs), had + 1) },
+    adoption: ownersAdoption(mine, Math.max(generationAbove(mine, theirs), had + 1)),
   };
 }
 
@@ -304,7 +304,7 @@ function rivalry(a: Testimony, b: Testimony, heard: Generation): Decision | unde
     const { generation } = a.claim!;
     if (generation === b.claim!.generation) {
       const raised = Math.max(generationAbove(a, b), heard + 1);
-      const adoption: Adoption = { from: livingOf(a), generation: raised };
+      const adoption = ownersAdoption(a, raised);
       return { do: "conflict", hosts: [a.host, b.host].toSorted(), generation, adoption };
     }
     const [low, high] = generation < b.claim!.generation ? [a, b] : [b, a];
@@ -409,6 +409,14 @@ function atOwner({ host, guest, outgoing, isStopped }: Testimony): Decision {
         because: "its guest has ended and its memory is lost; its disks are here",
       };
   }
+}
+
+/** An adoption ends the VM's migration, so the blocks that are missing in post-copy would never arrive. */
+function ownersAdoption(mine: Testimony, generation: Generation): Adoption {
+  const { incoming } = mine;
+  if (incoming?.phase === "owner" && (incoming.missingBlocks ?? 0) > 0)
+    return { refused: `${incoming.missingBlocks} blocks are only on ${incoming.peer}` };
+  return { from: livingOf(mine), generation };
 }
 
 /** Returns from which state an owner can continue the VM: its running guest, its frozen guest, or only its disks. */

@@ -2,6 +2,7 @@
 
 import { describe, expect, it } from "vitest";
 import {
+  adoptionOf,
   type Decision,
   decide,
   generationAbove,
@@ -288,4 +289,17 @@ describe("recover, when a host's journal came from a backup", () => {
     const owner: Testimony = { ...nothingKnown, claim: { owner: "A", generation: 7 }, guest: "running" };
     expect(decide({ mine: copy, theirs: owner }).do).toBe("nothing");
   });
+});
+
+it("an owner that still lacks blocks cannot outbid another host's claim", () => {
+  const rival = (generation: number): Testimony => ({ ...nothingKnown, claim: { owner: "A", generation } });
+  for (const theirs of ["unreachable", rival(GENERATION + 1), rival(GENERATION + 2)] as const) {
+    const adoptionWith = (missingBlocks: number) => {
+      const arrival = { ...incoming, phase: "owner", missingBlocks } as const;
+      const mine = { ...nothingKnown, host: "B", ...destinations["owner, runs"], incoming: arrival };
+      return adoptionOf({ mine, theirs, heard: GENERATION + 1 })?.adoption;
+    };
+    expect(adoptionWith(3)).toEqual({ refused: "3 blocks are only on A" });
+    expect(adoptionWith(0)).toMatchObject({ from: "running guest" });
+  }
 });
