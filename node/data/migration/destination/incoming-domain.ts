@@ -529,17 +529,18 @@ export class DomainReception {
 
   /**
    * Records a guest that has ended before it ran as crashed, so that `recover` boots it: libvirt reports a killed guest
-   * without a definition as shut off. A guest from before a restart of the daemon may have shut down on purpose.
+   * without a definition as shut off. So do libvirt and Xen after a power cut, so the same holds for a guest from before
+   * a restart of the daemon, unless it is known to have shut down.
    */
   async #noteLostGuest({ detail }: DomainStatus): Promise<void> {
     const { domains, metadata, self, log, changed } = this.#deps;
     const { id } = this.#incoming.domain;
     this.whyGuestLost = detail ?? "its process has ended";
     log.error("a VM was handed over to this host, but its guest has ended", { domain: id, detail });
-    if (!this.#hasReceivedGuest) return;
     await domains.exclusive(id, async () => {
       const record = await metadata.domains.get(id);
       if (record?.owner !== self || !(await this.hasGuestEnded())) return;
+      if (!this.#hasReceivedGuest && isOffState(record.state)) return;
       await metadata.journal.commit({ domain: { ...record, state: "crashed" } });
       changed(id);
     });

@@ -295,6 +295,14 @@ test.each(["a plan", "a failed boot"])("post-copy without a guest outlasts %s", 
   expect((await beta.disk(id)).equals(expected)).toBe(true);
 });
 
+test("a guest that a power cut has ended in post-copy counts as crashed", async () => {
+  const { beta, id } = await killedInPostCopy();
+  beta.hypervisor.guests.clear();
+  await beta.start();
+  await expect.poll(() => beta.parts.migrations.incoming(id)?.phase, { interval: 5 }).toBe("post-copy");
+  expect((await beta.parts.domains.mine(id)).state).toBe("crashed");
+});
+
 test("disks that lack blocks are neither opened nor resized before their migration goes on", async () => {
   const stage = await killedInPostCopy();
   const { alpha, beta, id } = stage;
