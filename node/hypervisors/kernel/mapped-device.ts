@@ -9,7 +9,8 @@
  * is not needed, because the kernel's NBD client also holds the requests while our server is away (kernel-nbd.ts).
  */
 
-import { existsSync, readdirSync, readFileSync, realpathSync } from "node:fs";
+import { existsSync, readdirSync, readFileSync } from "node:fs";
+import { realpath } from "node:fs/promises";
 import { basename, join } from "node:path";
 import { setTimeout as pause } from "node:timers/promises";
 import { backOffMs } from "../../../protocol/back-off.ts";
@@ -77,7 +78,7 @@ export class MappedDevice {
     } catch (error) {
       await this.#untilResumed(resume);
       // If the kernel has refused the new table, it has dropped it, and the device has resumed with the old one.
-      if (this.lower() !== `/dev/${basename(realpathSync(sysfsOf(lower)))}`) throw error;
+      if (this.lower() !== `/dev/${basename(await realpath(sysfsOf(lower)))}`) throw error;
     }
   }
 
