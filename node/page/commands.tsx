@@ -8,13 +8,16 @@ import { signal } from "@preact/signals";
 import type { ComponentChildren } from "preact";
 import { useEffect, useRef, useState } from "preact/hooks";
 import { commandLine } from "../../protocol/command-text.ts";
-import type { DomainRow, Migration } from "../contract/api.ts";
+import type { Api, DomainRow, Migration } from "../contract/api.ts";
 import { ask, contact, part, Refused } from "./client.ts";
 import { mayCancel } from "./migrations.ts";
 import { refresh } from "./resources.ts";
 import { linkTo } from "./router.ts";
 import { session } from "./session.ts";
-import { Problem } from "./states.tsx";
+import { Notes, Problem } from "./states.tsx";
+
+/** The daemon's answer to a command. The dialog shows its `notes`. `nextView`: the address of the view to go to. */
+export type Answer = { notes?: readonly string[]; nextView?: string };
 
 type Question = {
   title: string;
@@ -23,11 +26,8 @@ type Question = {
   command?: string;
   yes?: string;
   no: string;
-  /**
-   * Does what the dialog asks about, when the user confirms. Returns the address of the view to show next, if it
-   * should change.
-   */
-  run?(): Promise<string | undefined>;
+  /** Does what the dialog asks about, when the user confirms. */
+  run?(): Promise<Answer>;
 };
 
 const question = signal<Question | undefined>(undefined);
@@ -44,6 +44,16 @@ function forgetQuestion(): void {
   question.value = undefined;
 }
 
+/** Also opens the dialog again if the user has closed it meanwhile: the daemon says some warnings only once. */
+function showNotes(notes: readonly string[]): void {
+  const text = (
+    <div role="alert">
+      <Notes notes={notes} />
+    </div>
+  );
+  show({ title: "Please note", text, no: "Close" });
+}
+
 export function Dialog() {
   const asked = question.value;
   const dialog = useRef<HTMLDialogElement>(null);
@@ -58,9 +68,10 @@ export function Dialog() {
   const run = async (): Promise<void> => {
     setBusy(true);
     try {
-      const next = await asked?.run?.();
-      question.value = undefined;
-      if (next !== undefined) location.hash = next;
+      const { notes = [], nextView } = (await asked?.run?.()) ?? {};
+      if (notes.length > 0) showNotes(notes);
+      else if (question.value === asked) forgetQuestion();
+      if (nextView !== undefined) location.hash = nextView;
       refresh();
     } catch (cause) {
       setBusy(false);
@@ -146,6 +157,8 @@ type MoveProps = {
   domain: Moved & Pick<DomainRow, "state">;
   to: string;
   costs: string;
+  /** The warnings of the move's plan. */
+  notes?: readonly string[];
   refusal?: string | undefined;
 };
 
@@ -154,15 +167,18 @@ export function isMovable({ state, migration }: Pick<DomainRow, "state" | "migra
   return migration === undefined && ["running", "shutoff", "crashed"].includes(state);
 }
 
-export function MoveButton({ domain, to, costs, refusal }: MoveProps) {
+export function MoveButton({ domain, to, costs, notes = [], refusal }: MoveProps) {
   const guest = domain.state === "running" ? "The guest runs meanwhile." : "The VM stays off.";
   const { id, name, hostName, generation } = domain;
   const asks = (): Question => ({
     title: `Move ${name} to ${to}?`,
     text: (
-      <p>
-        {costs} {guest} {hostName} keeps its replica.
-      </p>
+      <>
+        <p>
+          {costs} {guest} {hostName} keeps its replica.
+        </p>
+        <Notes notes={notes} />
+      </>
     ),
     command: commandLine`sojourn migrate ${name} ${to}`,
     yes: "Move",
@@ -172,7 +188,7 @@ export function MoveButton({ domain, to, costs, refusal }: MoveProps) {
         method: "POST",
         body: { domain: id, to, generation },
       });
-      return linkTo("migrations", migration.id);
+      return { nextView: linkTo("migrations", migration.id) };
     },
   });
   return <AskingButton label="Move" about={`${name} to ${to}`} isSmall {...{ refusal, asks }} />;
@@ -187,20 +203,15 @@ export function CancelButton({ migration, isSmall = false }: { migration: Migrat
     command: commandLine`sojourn cancel ${name}`,
     yes: "Cancel the move",
     no: "Let it move",
-    run: async () => {
-      await ask(`/migrations/${part(id)}/cancel`, { method: "POST", body: {} });
-      return undefined;
-    },
+    run: () => ask<Answer>(`/migrations/${part(id)}/cancel`, { method: "POST", body: {} }),
   });
   return <AskingButton label="Cancel" about={`the move of ${name}`} isSmall={isSmall} asks={asks} />;
 }
 
 /** A button that hides the warning that a VM has no copy on a second host, or shows the warning again. */
 export function CopyHintButton({ name, isShown }: { name: string; isShown: boolean }) {
-  const run = async (): Promise<undefined> => {
-    await ask(`/domains/${part(name)}/copy-hint`, { method: "PUT", body: { shown: !isShown } });
-    return undefined;
-  };
+  const run = (): Promise<Answer> =>
+    ask(`/domains/${part(name)}/copy-hint`, { method: "PUT", body: { shown: !isShown } });
   const asks = (): Question =>
     isShown
       ? {
@@ -237,10 +248,7 @@ export function AcknowledgeButton({ name }: { name: string }) {
     command: commandLine`sojourn status --acknowledge ${name}`,
     yes: "Acknowledge",
     no: "Not now",
-    run: async () => {
-      await ask(`/domains/${part(name)}/acknowledge`, { method: "POST", body: {} });
-      return undefined;
-    },
+    run: () => ask<Answer>(`/domains/${part(name)}/acknowledge`, { method: "POST", body: {} }),
   });
   return <AskingButton label="Acknowledge" about={`the notice about ${name}`} isSmall asks={asks} />;
 }
@@ -249,9 +257,15 @@ type PowerProps = { domain: Moved; isOn: boolean; refusal?: string | undefined }
 
 export function PowerButton({ domain, isOn, refusal }: PowerProps) {
   const { id, name, hostName, generation } = domain;
-  const put = async (state: "running" | "shutoff"): Promise<undefined> => {
-    await ask(`/domains/${part(id)}/power`, { method: "PUT", body: { state, generation } });
-    return undefined;
+  const put = async (state: "running" | "shutoff"): Promise<Answer> => {
+    const request = { method: "PUT", body: { state, generation } };
+    const { notes = [], unheard = [] } = await ask<Api["start"]["result"]>(
+      `/domains/${part(id)}/power`,
+      request,
+    );
+    if (unheard.length === 0) return { notes };
+    const risk = `if ${name} was adopted there, it now runs twice, until the hosts reach each other; check that`;
+    return { notes: [`${unheard.join(" and ")} did not answer: ${risk}`, ...notes] };
   };
   const asks = (): Question =>
     isOn

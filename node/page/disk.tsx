@@ -2,6 +2,7 @@
 
 import { useState } from "preact/hooks";
 import type { DomainDetail, HistoryRow, HopReport, PlanRow } from "../contract/api.ts";
+import { replicationNotes } from "../contract/replication-notes.ts";
 import type { VbdMap } from "../contract/schemas/vbd-map.ts";
 import { type List, part } from "./client.ts";
 import { isMovable, MoveButton } from "./commands.tsx";
@@ -263,7 +264,7 @@ type DestinationProps = Part & {
 };
 
 function Destination({ row, domain, map, shares, last, notAllowed, onPoint }: DestinationProps) {
-  const { hostName, reachable, refusal, bytes, vbds, forecast } = row;
+  const { hostName, reachable, refusal, bytes, vbds, forecast, differences = [] } = row;
   const copy = map.copies.find((each) => each.hostName === hostName);
   const own = vbds.find(({ name }) => name === map.vbd);
   if (!reachable || refusal !== undefined) {
@@ -289,6 +290,10 @@ function Destination({ row, domain, map, shares, last, notAllowed, onPoint }: De
   const downtime = forecast && isOn ? `, with a downtime of ${rangeOf(forecast.downtime)}` : "";
   const takes = forecast && ` It takes ${rangeOf(forecast.total)}${downtime}.`;
   const address = row.networks?.map(({ says }) => ` ${asSentence(says)}`).join("") ?? "";
+  const notes = [
+    ...differences.map(({ text, isFatal }) => (isFatal ? `${text}; the VM cannot run there` : text)),
+    ...replicationNotes(row),
+  ];
   const took =
     last &&
     ` Last time it took ${span(last.totalMs / 1000)}, with a downtime of ${span(last.downtimeMs / 1000)}.`;
@@ -321,7 +326,7 @@ function Destination({ row, domain, map, shares, last, notAllowed, onPoint }: De
       <td class="num act">
         {isMovable(domain) && (
           <MoveButton
-            {...{ domain, refusal: notAllowed }}
+            {...{ domain, notes, refusal: notAllowed }}
             to={hostName}
             costs={`${costs}${takes ?? ""}${took ?? ""}${address}`}
           />

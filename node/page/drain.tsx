@@ -4,7 +4,7 @@ import { type Signal, signal } from "@preact/signals";
 import { commandLine } from "../../protocol/command-text.ts";
 import type { Drain, MemberRow } from "../contract/api.ts";
 import { ask, type List, part } from "./client.ts";
-import { AskingButton } from "./commands.tsx";
+import { type Answer, AskingButton } from "./commands.tsx";
 import { useRefusal } from "./far.tsx";
 import { now, useResource } from "./resources.ts";
 import { linkTo } from "./router.ts";
@@ -36,10 +36,8 @@ export function DrainButton({ hostName, isSelf, others, domains }: DrainButtonPr
           text: <WayQuestion {...{ way, others, domains }} {...(!isSelf && { hostName })} />,
           yes: "Drain",
           no: "Not now",
-          run: async () => {
-            await ask<Drain>("/drains", { method: "POST", body: { host: hostName, ...bodyOf(way.value) } });
-            return undefined;
-          },
+          run: () =>
+            ask<Answer>("/drains", { method: "POST", body: { host: hostName, ...bodyOf(way.value) } }),
         };
       }}
     />
@@ -131,10 +129,7 @@ export function InMaintenance({ host: { hostName, maintenance } }: { host: Membe
             ),
             yes: "Take VMs again",
             no: "Not now",
-            run: async () => {
-              await ask(`/hosts/${part(hostName)}/end-maintenance`, { method: "POST", body: {} });
-              return undefined;
-            },
+            run: () => ask<Answer>(`/hosts/${part(hostName)}/end-maintenance`, { method: "POST", body: {} }),
           })}
         />
       )}
@@ -202,10 +197,7 @@ function CancelDrain({ drain: { id } }: { drain: Drain }) {
           text: <p>What has moved stays where it is now. What has not been handed over stays here.</p>,
           yes: "Stop draining",
           no: "Go on",
-          run: async () => {
-            await ask(`/drains/${part(id)}/cancel`, { method: "POST", body: {} });
-            return undefined;
-          },
+          run: () => ask<Answer>(`/drains/${part(id)}/cancel`, { method: "POST", body: {} }),
         })}
       />
     </p>

@@ -4,7 +4,7 @@ import { useState } from "preact/hooks";
 import { commandLine } from "../../protocol/command-text.ts";
 import type { MaintenancePlan, Objection, PlannedTurn } from "../contract/schemas/maintain.ts";
 import { ask, Refused } from "./client.ts";
-import { AskingButton, obstacle } from "./commands.tsx";
+import { type Answer, AskingButton, obstacle } from "./commands.tsx";
 import { Mark } from "./marks.tsx";
 import { session } from "./session.ts";
 import { Problem, Remedy } from "./states.tsx";
@@ -206,9 +206,9 @@ function StartButton({ request, plan: { turns, risks }, onStart }: Planned & { o
         yes: label,
         no: "Not now",
         run: async () => {
-          await post("/maintenance", { ...request, accepted: risks });
+          const answer = await post<Answer>("/maintenance", { ...request, accepted: risks });
           onStart();
-          return undefined;
+          return answer;
         },
       })}
     />

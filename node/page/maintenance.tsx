@@ -1,8 +1,8 @@
 /** The view of rolling maintenance: the present or last run with each host's turn, and the plan of a new one. */
 
 import type { MaintenanceRun } from "../contract/schemas/maintain.ts";
-import { ask, Refused } from "./client.ts";
-import { AskingButton } from "./commands.tsx";
+import { ask } from "./client.ts";
+import { type Answer, AskingButton } from "./commands.tsx";
 import { Planner } from "./maintenance-plan.tsx";
 import { Bar, Mark } from "./marks.tsx";
 import { now, useResource } from "./resources.ts";
@@ -111,10 +111,10 @@ function Turns({ turns }: { turns: readonly Turn[] }) {
 }
 
 function EndButton() {
-  const run = async (): Promise<undefined> => {
+  const run = async (): Promise<Answer> => {
     const { unheard } = await ask<{ unheard: string[] }>("/maintenance/end", { method: "POST", body: {} });
-    if (unheard.length > 0)
-      throw new Refused({ status: 0, title: `The run is ending, but ${unheard.join(", ")} did not answer.` });
+    if (unheard.length === 0) return {};
+    return { notes: [`the run is ending, but ${unheard.join(", ")} did not answer`] };
   };
   return (
     <AskingButton

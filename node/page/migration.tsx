@@ -6,13 +6,14 @@
 import { useEffect, useRef } from "preact/hooks";
 import { commandLine } from "../../protocol/command-text.ts";
 import type { Forecast, HistoryRow, Pass, RatePoint, Migration as Row } from "../contract/api.ts";
+import { replicationNotes } from "../contract/replication-notes.ts";
 import { Chart } from "./chart.tsx";
 import { type List, part } from "./client.ts";
 import { CancelButton } from "./commands.tsx";
 import { PHASES, phaseOf, standing } from "./migrations.ts";
 import { useResource } from "./resources.ts";
 import { linkTo } from "./router.ts";
-import { Remedy, Waiting } from "./states.tsx";
+import { Notes, Remedy, Waiting } from "./states.tsx";
 import { rate, size, span } from "./words.ts";
 
 /**
@@ -56,6 +57,7 @@ export function Migration({ id }: { id: string }) {
         <div>
           <h1>{titles[state]}</h1>
           <p class="lede">{standing(migration)}</p>
+          {report && <Notes notes={notesOf(report)} />}
           {problem?.remedy && (
             <p>
               <Remedy text={problem.remedy} />
@@ -75,6 +77,11 @@ export function Migration({ id }: { id: string }) {
       {report && <Record report={report} />}
     </>
   );
+}
+
+function notesOf(report: NonNullable<Row["report"]>): string[] {
+  const { doubts = [], bootNotes = [] } = report;
+  return [...replicationNotes(report), ...doubts, ...bootNotes];
 }
 
 function Phases({ migration: { state, progress, report } }: { migration: Row }) {

@@ -6,7 +6,7 @@ import { type Signal, signal } from "@preact/signals";
 import { commandLine } from "../../protocol/command-text.ts";
 import type { DomainDetail, MemberRow, Protection, TriedCopy } from "../contract/api.ts";
 import { ask, type List, part } from "./client.ts";
-import { AskingButton } from "./commands.tsx";
+import { type Answer, AskingButton } from "./commands.tsx";
 import { now, useResource } from "./resources.ts";
 import { Remedy } from "./states.tsx";
 import { ago, asSentence, clock, count, size, span, when } from "./words.ts";
@@ -58,7 +58,7 @@ export function Replication({ domain, isHere }: { domain: DomainDetail; isHere: 
                 <td class="num">
                   {copy.everySeconds !== undefined && (
                     <>
-                      <ScheduleButton domain={domain} refusal={refusal} present={copy} />{" "}
+                      <ScheduleButton domain={domain} refusal={refusal} held={held} present={copy} />{" "}
                       <EndButton domain={domain} refusal={refusal} host={copy.hostName} />
                     </>
                   )}
@@ -69,7 +69,7 @@ export function Replication({ domain, isHere }: { domain: DomainDetail; isHere: 
         </table>
       )}
       <p class="after">
-        <ScheduleButton domain={domain} refusal={refusal} />{" "}
+        <ScheduleButton domain={domain} refusal={refusal} held={held} />{" "}
         <FailoverButton domain={domain} refusal={refusal} />
       </p>
     </>
@@ -132,8 +132,11 @@ function Trial({ trial }: { trial: TriedCopy | undefined }) {
 /** `mibPerSecond`: the bandwidth limit; 0 for none. */
 type Schedule = { host: string; everySeconds: number; keep: number; quiesce: boolean; mibPerSecond: number };
 
+/** `held`: the hosts that have recovery points, also from a replication that has ended. */
+type ScheduleProps = Props & { held: readonly Protection[]; present?: Protection };
+
 /** A button that begins a replication to one more host, or changes the `present` one. */
-function ScheduleButton({ domain, refusal, present }: Props & { present?: Protection }) {
+function ScheduleButton({ domain, refusal, held, present }: ScheduleProps) {
   const { id, name, hostName, protection = [] } = domain;
   const members = useResource<List<MemberRow>>("/hosts?limit=64").value?.items ?? [];
   const taken = new Set([hostName, ...protection.map((copy) => copy.hostName)]);
@@ -146,17 +149,16 @@ function ScheduleButton({ domain, refusal, present }: Props & { present?: Protec
     const schedule = signal<Schedule>({ host: hosts[0]!, everySeconds, keep, quiesce, mibPerSecond: 0 });
     return {
       title: present ? `Change the replication of ${name}?` : `Replicate ${name}?`,
-      text: <ScheduleForm name={name} hosts={hosts} schedule={schedule} isChange={present !== undefined} />,
+      text: <ScheduleForm {...{ name, hosts, held, schedule }} isChange={present !== undefined} />,
       yes: present ? "Change" : "Replicate",
       no: "Not now",
-      run: async () => {
+      run: () => {
         const { host, mibPerSecond, ...rest } = schedule.value;
         const limit = mibPerSecond > 0 && { bandwidth: [{ bytesPerSecond: mibPerSecond * 2 ** 20 }] };
-        await ask(`/domains/${part(id)}/replication/${part(host)}`, {
+        return ask<Answer>(`/domains/${part(id)}/replication/${part(host)}`, {
           method: "PUT",
           body: { ...rest, ...limit },
         });
-        return undefined;
       },
     };
   };
@@ -171,13 +173,20 @@ function ScheduleButton({ domain, refusal, present }: Props & { present?: Protec
   );
 }
 
-type FormProps = { name: string; hosts: readonly string[]; schedule: Signal<Schedule>; isChange: boolean };
+type FormProps = {
+  name: string;
+  hosts: readonly string[];
+  held: readonly Protection[];
+  schedule: Signal<Schedule>;
+  isChange: boolean;
+};
 
-function ScheduleForm({ name, hosts, schedule, isChange }: FormProps) {
+function ScheduleForm({ name, hosts, held, schedule, isChange }: FormProps) {
   const { host, everySeconds, keep, quiesce, mibPerSecond } = schedule.value;
   const set = (change: Partial<Schedule>): void => {
     schedule.value = { ...schedule.value, ...change };
   };
+  const points = held.find(({ hostName }) => hostName === host)?.kept?.length ?? 0;
   const intervals = [...new Set([...INTERVALS, everySeconds])].sort((a, b) => a - b);
   const options = [
     ...(keep > 1 ? ["--keep", `${keep}`] : []),
@@ -236,12 +245,11 @@ function ScheduleForm({ name, hosts, schedule, isChange }: FormProps) {
           Freeze the guest's file systems for each point; needs its guest agent
         </label>
       </div>
-      {isChange && (
-        <p>
-          This replaces the whole schedule, also its bandwidth limit. Points beyond the number to keep are
-          deleted.
-        </p>
-      )}
+      {isChange && <p>This replaces the whole schedule, also its bandwidth limit.</p>}
+      <p class={points > keep ? "warn" : ""}>
+        {points > keep && `${host} has ${count(points, "recovery point")} of ${name}. `}
+        Points beyond the number to keep are deleted.
+      </p>
       <code class="command">{commandLine`sojourn protect ${name} ${words}`}</code>
     </>
   );
@@ -263,12 +271,10 @@ function EndButton({ domain, refusal, host }: Props & { host: string }) {
     command: commandLine`sojourn protect ${name} --off ${endsFailover ? "all" : host}`,
     yes: "End replication",
     no: "Go on",
-    run: async () => {
-      await ask(`/domains/${part(id)}/replication${endsFailover ? "" : `/${part(host)}`}`, {
+    run: () =>
+      ask<Answer>(`/domains/${part(id)}/replication${endsFailover ? "" : `/${part(host)}`}`, {
         method: "DELETE",
-      });
-      return undefined;
-    },
+      }),
   });
   return (
     <AskingButton label="End" about={`the replication to ${host}`} isSmall refusal={refusal} asks={asks} />
@@ -276,10 +282,8 @@ function EndButton({ domain, refusal, host }: Props & { host: string }) {
 }
 
 function FailoverButton({ domain: { id, name, restart }, refusal }: Props) {
-  const change = async (request: { method: string; body?: object }): Promise<undefined> => {
-    await ask(`/domains/${part(id)}/failover`, request);
-    return undefined;
-  };
+  const change = (request: { method: string; body?: object }): Promise<Answer> =>
+    ask(`/domains/${part(id)}/failover`, request);
   const asks = () =>
     restart === undefined
       ? {

@@ -5,6 +5,7 @@
 
 import type { Status } from "../contract/api.ts";
 import { contact, type Refused } from "./client.ts";
+import { Mark } from "./marks.tsx";
 import { type Known, now, refresh, useResource } from "./resources.ts";
 import { refusal, session } from "./session.ts";
 import { clock, span } from "./words.ts";
@@ -13,10 +14,24 @@ const SILENCE_MS = 300;
 
 /** Shows a text in which commands are between backticks, and formats these as code. */
 export function Remedy({ text }: { text: string }) {
+  return <span class="quiet">{withCode(text)}</span>;
+}
+
+function withCode(text: string) {
+  return text.split("`").map((part, index) => (index % 2 === 1 ? <code key={part}>{part}</code> : part));
+}
+
+/** Shows the daemon's warnings. They get no capital letter, because many begin with a name. */
+export function Notes({ notes }: { notes: readonly string[] }) {
   return (
-    <span class="quiet">
-      {text.split("`").map((part, index) => (index % 2 === 1 ? <code key={part}>{part}</code> : part))}
-    </span>
+    <>
+      {notes.map((note) => (
+        <p key={note}>
+          <Mark name="warn" />
+          {withCode(note)}
+        </p>
+      ))}
+    </>
   );
 }
 

@@ -25,7 +25,10 @@ export function Where({ domains, hosts, moves }: WhereProps) {
     self ||
     domains.some((row) => row.host === host || row.replicas.some((copy) => copy.hostName === hostName)) ||
     hosts.length <= COLUMNS_MAX;
-  const columns = hosts.filter(({ state }) => state !== "left" && state !== "revoked").filter(isUsed);
+  const members = hosts.filter(({ state }) => state !== "left" && state !== "revoked");
+  const columns = members.filter(isUsed);
+  const former = new Set(hosts.map(({ hostName }) => hostName));
+  for (const { hostName } of members) former.delete(hostName);
   const rows = shown.slice(0, ROWS_MAX);
   const more = shown.length - rows.length;
   return (
@@ -33,7 +36,7 @@ export function Where({ domains, hosts, moves }: WhereProps) {
       {columns.length > COLUMNS_MAX ? (
         <AsText rows={rows} moves={moves} />
       ) : (
-        <AsTable rows={rows} {...{ columns, domains, moves }} />
+        <AsTable rows={rows} {...{ columns, domains, former, moves }} />
       )}
       {more > 0 && <p class="quiet after">{more} more. Find names them.</p>}
       <p class="quiet short">
@@ -48,10 +51,12 @@ type TableProps = {
   rows: readonly DomainRow[];
   columns: readonly MemberRow[];
   domains: readonly DomainRow[];
+  /** The names of revoked and departed hosts, unless a member has the same name. */
+  former: ReadonlySet<string>;
   moves: Moves;
 };
 
-function AsTable({ rows, columns, domains, moves }: TableProps) {
+function AsTable({ rows, columns, domains, former, moves }: TableProps) {
   return (
     <table class="where">
       <thead>
@@ -84,7 +89,10 @@ function AsTable({ rows, columns, domains, moves }: TableProps) {
           <th scope="row">If it died now</th>
           {columns.map(({ host, hostName }) => (
             <td key={host}>
-              <Death domains={domains.filter((row) => row.host === host)} hostName={hostName} />
+              <Death
+                domains={domains.filter((row) => row.host === host)}
+                lostHosts={new Set([hostName, ...former])}
+              />
             </td>
           ))}
         </tr>
@@ -213,14 +221,20 @@ export function State({ row, silentSeconds, isLong }: StateProps) {
 /** The states of VMs that do not run, and so cannot stop. */
 const OFF: ReadonlySet<string> = new Set(["shutoff", "crashed", "gone"]);
 
-function hasCopyBeside({ replicas, protection = [], restart }: DomainRow, hostName: string): boolean {
-  const isFresh = restart?.takesOver !== undefined || protection.some(({ point }) => point !== undefined);
-  return isFresh || replicas.some((copy) => copy.hostName !== hostName);
+function hasCopyBeside(
+  { replicas, protection = [], restart }: DomainRow,
+  lostHosts: ReadonlySet<string>,
+): boolean {
+  const copies = [...replicas, ...protection.filter(({ point }) => point !== undefined)];
+  return restart?.takesOver !== undefined || copies.some(({ hostName }) => !lostHosts.has(hostName));
 }
 
+/** `lostHosts`: the names of the hosts whose copies do not count. */
+type DeathProps = { domains: readonly DomainRow[]; lostHosts: ReadonlySet<string> };
+
 /** Says how many VMs would stop if the host died, and which of them have no other copy and would be lost. */
-function Death({ domains, hostName }: { domains: readonly DomainRow[]; hostName: string }) {
-  const lost = domains.filter((row) => !hasCopyBeside(row, hostName));
+function Death({ domains, lostHosts }: DeathProps) {
+  const lost = domains.filter((row) => !hasCopyBeside(row, lostHosts));
   const running = domains.filter(({ state, lastState }) => !OFF.has(lastState ?? state));
   const restarted = running.filter(({ restart }) => restart?.takesOver !== undefined).length;
   const stopped = running.length - restarted;

@@ -55,6 +55,8 @@ describe.skipIf(LACKING !== undefined)(
         await page.getByText(`sojourn protect web --on ${host} --every 10s --keep 3`).waitFor();
         expect(await barriersOf(tab)).toEqual([]);
         await page.getByRole("button", { name: "Replicate", exact: true }).click();
+        await page.getByRole("dialog").getByText("a failover loses them").waitFor();
+        await page.getByRole("button", { name: "Close" }).click();
         await page
           .getByRole("row", { name: new RegExp(`^${host} every 10 s, keeps 3 point 1\\.\\d+`) })
           .waitFor();

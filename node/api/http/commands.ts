@@ -4,9 +4,9 @@
  */
 
 import { z } from "zod";
+import { toType } from "../../../protocol/command-text.ts";
 import type { Migration as MigrationRow } from "../../contract/api.ts";
 import { METHODS } from "../../contract/methods.ts";
-import { Done } from "../../contract/schemas/domains.ts";
 import { Migration } from "../../contract/schemas/records.ts";
 import { NodeError } from "../../errors/errors.ts";
 import { CallError, HttpError } from "./problem.ts";
@@ -26,6 +26,11 @@ const Power = z.discriminatedUnion("state", [
   }),
 ]);
 
+/** The result of `start` has all fields of the results of `stop` and `destroy`. */
+const Powered = METHODS.start.result.extend({
+  notes: z.array(z.string()).readonly().describe("what the user has to know").exactOptional(),
+});
+
 export function commandRoutes({ apiPath }: { apiPath: string }): Route[] {
   const at = (status: number, migration: MigrationRow): Reply => {
     return { status, body: migration, headers: { location: `${apiPath}/migrations/${migration.id}` } };
@@ -37,7 +42,7 @@ export function commandRoutes({ apiPath }: { apiPath: string }): Route[] {
       path: "/domains/{domain}/power",
       body: Power,
       summary: "Start a VM, or shut it down",
-      answers: { 200: Done, 202: Done },
+      answers: { 200: Powered, 202: Powered },
       run: ({ path: { domain = "" }, body, call }) => power(domain, body, call),
     }),
     route({
@@ -114,12 +119,18 @@ async function power(domain: string, request: z.infer<typeof Power>, call: Asked
   const timer = setTimeout(() => waiting.resolve(undefined), PATIENCE_MS);
   try {
     const result = await Promise.race([work, waiting.promise]);
-    if (result === undefined) return { status: 202, body: done };
-    return { status: 200, body: { domain: result.domain, name: result.name, state: result.state } };
+    if (result !== undefined) return { status: 200, body: result };
+    return { status: 202, body: { ...done, notes: [unfinishedNote(name, request.state)] } };
   } finally {
     clearTimeout(timer);
     work.catch(() => undefined);
   }
+}
+
+function unfinishedNote(name: string, state: z.infer<typeof Power>["state"]): string {
+  const work = state === "running" ? "start" : "shutdown";
+  const check = `check ${toType`sojourn show ${name}`} and \`sojourn status\``;
+  return `the ${work} of ${name} goes on, so its warnings and errors are not known yet; ${check}`;
 }
 
 type Wish = z.infer<typeof METHODS.migrate.params>;

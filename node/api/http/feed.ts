@@ -211,8 +211,9 @@ export class Feed {
     }
     if (hosts.length > 0) {
       const rows = await call("list", {});
-      for (const member of await call("members", {})) {
-        if (hosts.includes(member.host)) this.#tell("host", hostDetail(member, rows));
+      const members = await call("members", {});
+      for (const member of members) {
+        if (hosts.includes(member.host)) this.#tell("host", hostDetail(member, rows, members));
       }
     }
     const { at, ...status } = await call("status", {});

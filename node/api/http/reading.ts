@@ -94,9 +94,10 @@ function hostRoutes(list: List, kept: AnswerCache): Route[] {
       answers: { 200: HostDetail },
       summary: "One host, and what would be lost with it",
       run: async ({ call, path: { host = "" } }) => {
-        const member = (await call("members", {})).find((row) => row.host === host || row.hostName === host);
+        const members = await call("members", {});
+        const member = members.find((row) => row.host === host || row.hostName === host);
         if (member === undefined) throw new HttpError("HTTP_NOT_FOUND", "no host has this name or id");
-        return ok(hostDetail(member, await call("list", {})));
+        return ok(hostDetail(member, await call("list", {}), members));
       },
     }),
     route({

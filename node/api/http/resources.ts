@@ -14,8 +14,13 @@ export function seenDomain({ config: _, vbdFiles, ...rest }: DomainDetail): Seen
   return { ...rest, vbdFiles: vbdFiles.map(({ uri: __, ...file }) => file) };
 }
 
-export function hostDetail(member: MemberRow, domains: readonly DomainRow[]): HostDetail {
+export function hostDetail(
+  member: MemberRow,
+  domains: readonly DomainRow[],
+  members: readonly MemberRow[],
+): HostDetail {
   const { host, hostName } = member;
+  const lost = new Set([hostName, ...formerNames(members)]);
   const copies = domains.flatMap(({ id, name, host: owner, hostName: ownerName, replicas }) => {
     if (owner === host) return [];
     return replicas
@@ -30,19 +35,27 @@ export function hostDetail(member: MemberRow, domains: readonly DomainRow[]): Ho
   });
   return {
     ...member,
-    ifItDied: domains.filter((row) => row.host === host).map((row) => lossOf(row, hostName)),
+    ifItDied: domains.filter((row) => row.host === host).map((row) => lossOf(row, lost)),
     copies,
   };
 }
 
-function lossOf(row: DomainRow, hostName: string): HostDetail["ifItDied"][number] {
+/** Returns the names of revoked and departed hosts, unless a member has the same name. */
+function formerNames(members: readonly MemberRow[]): string[] {
+  const present = members.filter(({ state }) => state !== "revoked" && state !== "left");
+  const presentNames = new Set(present.map(({ hostName }) => hostName));
+  return members.map(({ hostName }) => hostName).filter((name) => !presentNames.has(name));
+}
+
+/** `lostHosts`: the names of the hosts whose copies do not count. */
+function lossOf(row: DomainRow, lostHosts: ReadonlySet<string>): HostDetail["ifItDied"][number] {
   const { id, name, state, replicas, protection = [] } = row;
   const ageOf = (replica: ReplicaSummary): number =>
     protection.find((copy) => copy.hostName === replica.hostName)?.point?.ageSeconds ??
     replica.ageSeconds ??
     0;
   const [newest] = replicas
-    .filter((replica) => replica.hostName !== hostName)
+    .filter((replica) => !lostHosts.has(replica.hostName))
     .toSorted((a, b) => b.generation - a.generation || ageOf(a) - ageOf(b));
   const next = row.restart?.takesOver;
   const lost = { domain: id, name, state, ...(next !== undefined && { restartsOn: next }) };

@@ -1,5 +1,5 @@
 import { describe, expect, onTestFinished, test, vi } from "vitest";
-import type { ApiCall } from "../../../../node/contract/api.ts";
+import type { Api, ApiCall } from "../../../../node/contract/api.ts";
 import { NodeError } from "../../../../node/errors/errors.ts";
 import { domainDetail, domainRow, hopReport, hostRows, progress, readyRestart } from "../samples.ts";
 import { type Ask, startTestHttp, type TestHttp } from "./test-http.ts";
@@ -122,6 +122,40 @@ describe("when the power state is set over HTTP", () => {
     // it would also stop a domain that has moved away and come back since.
     expect(done).toEqual([{ domain: domainRow.id, generation: 3, anywhere: true }]);
     expect((await put({ state: "suspended" })).status).toBe(400);
+  });
+
+  const power = (http: TestHttp, body: unknown) =>
+    http.ask("/api/v1/domains/web/power", { ...operate, method: "PUT", body });
+
+  test("the answer has the warnings of the start or the shutdown", async () => {
+    const done = { domain: domainRow.id, name: "web", notes: ["a warning"] };
+    const started = { ...done, state: "running", unheard: ["beta"] } as const;
+    const ended = { ...done, state: "shutoff" } as const;
+    await using http = await startTestHttp({
+      show: () => ({ ...domainDetail, state: "crashed" }),
+      start: () => started,
+      stop: () => ended,
+      destroy: () => ended,
+    });
+    expect((await power(http, { state: "running" })).json).toEqual(started);
+    expect((await power(http, { state: "shutoff" })).json).toEqual(ended);
+    expect((await power(http, { state: "shutoff", force: true })).json).toEqual(ended);
+  });
+
+  test("the answer says so if it cannot wait for the warnings", async () => {
+    const ended = Promise.withResolvers<Api["stop"]["result"]>();
+    await using http = await startTestHttp({
+      show: () => domainDetail,
+      stop: async () => {
+        await vi.advanceTimersByTimeAsync(10_000);
+        return ended.promise;
+      },
+    });
+    vi.useFakeTimers({ toFake: ["setTimeout", "clearTimeout"] });
+    const answer = await power(http, { state: "shutoff" }).finally(() => vi.useRealTimers());
+    ended.resolve({ domain: domainRow.id, name: "web", state: "shutoff" });
+    const notes = [expect.stringMatching(/shutdown of web goes on.*`sojourn show web`/)];
+    expect(answer).toMatchObject({ status: 202, json: { state: "running", notes } });
   });
 });
 

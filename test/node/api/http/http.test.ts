@@ -5,6 +5,7 @@ import { Validator } from "@seriousme/openapi-schema-validator";
 import { describe, expect, test } from "vitest";
 import { openApi } from "../../../../node/api/http/openapi.ts";
 import { readingRoutes } from "../../../../node/api/http/reading.ts";
+import type { HostDetail, MemberRow } from "../../../../node/contract/api.ts";
 import { NodeError } from "../../../../node/errors/errors.ts";
 import { domainDetail, domainRow, hostRows, planRows } from "../samples.ts";
 import { startTestHttp } from "./test-http.ts";
@@ -219,6 +220,26 @@ describe("when resources are read over HTTP", () => {
     const copies = [{ domain: domainRow.id, name: "web", generation: 2 }];
     expect((await http.ask("/api/v1/hosts/beta")).json).toMatchObject({ ifItDied: [], copies });
     expect((await http.ask("/api/v1/hosts/gamma")).status).toBe(404);
+  });
+
+  test("a copy on a revoked or departed host does not count, unless a member has that name", async () => {
+    const member = (hostName: string, state: MemberRow["state"]): MemberRow => {
+      return { ...hostRows[1]!, host: `${hostName}-${state}`, hostName, state };
+    };
+    const members = [
+      ...hostRows,
+      member("beta", "revoked"),
+      member("gamma", "revoked"),
+      member("delta", "left"),
+    ];
+    const replicas = ["gamma", "delta"].map((hostName) => ({ hostName, generation: 3 }));
+    const rows = [
+      { ...domainRow, replicas: [...replicas, ...domainRow.replicas] },
+      { ...domainRow, id: "2", name: "db", replicas },
+    ];
+    await using http = await startTestHttp({ list: () => rows, members: () => members });
+    const { ifItDied } = (await http.ask("/api/v1/hosts/alpha")).json as HostDetail;
+    expect(ifItDied.map(({ copyOn }) => copyOn)).toEqual(["beta", undefined]);
   });
 
   test("a domain's migration plan is computed once in ten seconds, however many clients ask", async () => {
