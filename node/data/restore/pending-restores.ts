@@ -117,9 +117,11 @@ export class PendingRestores {
       await hypervisor.destroy(domain);
     log.info("an interrupted restore goes on in the background", { domain });
     // The daemon's stop does not wait for this job: the next daemon repeats it.
-    domains.jobs
+    const whole = await domains.jobs.begin(record, "restore");
+    void domains.jobs
       .run(record, "switch", async () => logNotes(await domains.unfinishedRestores.get(domain)?.settle()))
-      .catch((error: unknown) => this.#logFailure(file, error));
+      .catch((error: unknown) => this.#logFailure(file, error))
+      .finally(whole.finish);
   }
 
   #logFailure(file: string, error: unknown): void {

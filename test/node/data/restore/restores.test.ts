@@ -217,8 +217,9 @@ test("the daemon's start does not wait for the copy into a volume, but the VM do
     await restores.start();
     expect(await rootPath()).toBe(staged);
     await expect(domains.boot(await domains.mine(ID))).rejects.toMatchObject({ code: "RESTORE_UNFINISHED" });
+    expect(domains.jobs.obstacle({ id: ID }, "restore")).toBe("restore");
   });
-  await domains.jobs.list(["switch"], ID)[0]!.finished;
+  await domains.jobs.list(["restore"], ID)[0]!.finished;
   expect([await rootPath(), readFileSync(path)[0], existsSync(staged)]).toEqual([path, 1, false]);
   expect(domains.unfinishedRestores.size).toBe(0);
 });

@@ -172,7 +172,10 @@ const WRITES: Record<string, Step> = {
   },
   "a resumed restore in place": async (scene) => {
     await interruptRestore(scene, { isFixed: true });
-    return () => scene.alpha.start();
+    return async () => {
+      await scene.alpha.start();
+      for (const { finished } of scene.alpha.parts.domains.jobs.list(["switch"], scene.id)) await finished;
+    };
   },
   "a resumed restore that renames": async (scene) => {
     await interruptRestore(scene, { isFixed: false });
