@@ -188,7 +188,9 @@ export class MissingBlockStore implements BlockStore {
   /** Flushes the data first, and then the record of which blocks are present: see `PresenceLog`. */
   flush(): Completion {
     this.#checkOpen("flush");
-    if (!this.#presence.flushNeeded && this.#flushesRunning === 0) return this.#store.flush();
+    // Blocks may arrive during the flush, so the log must learn of its failure as long as any are missing.
+    const isSettled = this.#missing.population === 0 && !this.#presence.flushNeeded;
+    if (isSettled && this.#flushesRunning === 0) return this.#store.flush();
     this.#flushesRunning++;
     return this.#flushes.request().finally(() => this.#flushesRunning--);
   }

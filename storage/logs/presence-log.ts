@@ -42,6 +42,8 @@ import { encodeLogHeader, type LogHeader, readLogHeader } from "./log-header.ts"
 
 const MAGIC = "SJpresen";
 const PAGE_BYTES = 4096;
+/** Takes the place of the boot's id after a failed flush. */
+const NO_BOOT = "";
 
 export type PresenceLogIdentity = {
   generation: Generation;
@@ -118,40 +120,35 @@ export class PresenceLog {
     return log;
   }
 
+  /**
+   * Returns how many blocks `open` would find missing, and whether a flush has failed: `open` then gives up the writes
+   * that were not flushed. Changes nothing. Throws as `open` does.
+   */
+  static peek(
+    file: ByteFile,
+    options: PresenceLogIdentity & { blockCount: number },
+  ): { missingBlocks: number; hasFlushFailed: boolean } {
+    const header = readHeader(file, headerOf(options, options.blockCount));
+    const { missing } = readMaps(file, header, options.bootId);
+    return { missingBlocks: missing.population, hasFlushFailed: header.bootId === NO_BOOT };
+  }
+
   static async #load(file: ByteFile, header: LogHeader, bootId: string): Promise<Contents> {
-    const areas = areasOf(file, header.blockCount);
-    const begun = readBeginning(file, { header, ...areas });
-    const beginning = header.state === "open" ? undefined : begun;
-    if (header.state !== "open" && begun === undefined)
-      throw corrupt("its initial list of missing blocks is incomplete");
-    // No block becomes missing again, so the maps have bits only for blocks that were missing or unflushed at first.
-    const candidates = begun && candidatesOf(begun);
-    const durable = beginning?.missing.clone() ?? areas.durable.load(candidates);
-    if (durable === undefined)
-      throw corrupt("its synced bitmap of missing blocks reaches beyond the last block");
-    if (beginning !== undefined) durable.union(beginning.unflushed);
+    const { missing, unflushed, candidates } = readMaps(file, header, bootId);
     if (header.bootId === bootId) {
       // The daemon may have been killed during a flush, after it wrote the durable map but before the map was on
       // disk. So put it on disk now.
       await file.fdatasync();
-      const missing = header.state === "begun" ? beginning!.missing : areas.volatile.load(candidates);
-      if (missing === undefined)
-        throw corrupt("its unsynced bitmap of missing blocks reaches beyond the last block");
-      const unflushed = durable.clone();
-      unflushed.subtract(missing);
-      if (unflushed.population + missing.population !== durable.population) {
-        throw corrupt("its two bitmaps of missing blocks contradict each other");
-      }
       return { header, missing, unflushed };
     }
     // Write the header after the volatile map. Until then, the old header names an earlier boot, so the volatile map
     // does not count.
-    areas.volatile.storeAll(durable, candidates);
+    areasOf(file, header.blockCount).volatile.storeAll(missing, candidates);
     const state = header.state === "open" ? "open" : "marked";
     const next: LogHeader = { ...header, state, bootId };
     file.pwrite(0, encodeLogHeader(next));
     await file.fdatasync();
-    return { header: next, missing: durable, unflushed: new BlockBitmap(header.blockCount) };
+    return { header: next, missing, unflushed };
   }
 
   /** Adds blocks after the disk grew. None of the new blocks is missing, so the file needs no change. */
@@ -218,7 +215,7 @@ export class PresenceLog {
     try {
       await flushData();
     } catch (error) {
-      this.#header = { ...this.#header, bootId: "" };
+      this.#header = { ...this.#header, bootId: NO_BOOT };
       this.#file.pwrite(0, encodeLogHeader(this.#header));
       throw error;
     }
@@ -268,6 +265,36 @@ function areasOf(file: ByteFile, blockCount: number): Areas {
   const durableOffset = PAGE_BYTES + wholePages(volatile.sizeBytes);
   const durable = new BitArea(file, { offset: durableOffset, blockCount });
   return { volatile, durable, sizeBytes: durableOffset + wholePages(durable.sizeBytes) };
+}
+
+/** Reads the maps that count in the boot with this id. */
+function readMaps(
+  file: ByteFile,
+  header: LogHeader,
+  bootId: string,
+): Beginning & { candidates: Candidates | undefined } {
+  const areas = areasOf(file, header.blockCount);
+  const begun = readBeginning(file, { header, ...areas });
+  const beginning = header.state === "open" ? undefined : begun;
+  if (header.state !== "open" && begun === undefined)
+    throw corrupt("its initial list of missing blocks is incomplete");
+  // No block becomes missing again, so the maps have bits only for blocks that were missing or unflushed at first.
+  const candidates = begun && candidatesOf(begun);
+  const durable = beginning?.missing.clone() ?? areas.durable.load(candidates);
+  if (durable === undefined)
+    throw corrupt("its synced bitmap of missing blocks reaches beyond the last block");
+  if (beginning !== undefined) durable.union(beginning.unflushed);
+  if (header.bootId !== bootId)
+    return { missing: durable, unflushed: new BlockBitmap(header.blockCount), candidates };
+
+  const missing = header.state === "begun" ? beginning!.missing : areas.volatile.load(candidates);
+  if (missing === undefined)
+    throw corrupt("its unsynced bitmap of missing blocks reaches beyond the last block");
+  const unflushed = durable.clone();
+  unflushed.subtract(missing);
+  if (unflushed.population + missing.population !== durable.population)
+    throw corrupt("its two bitmaps of missing blocks contradict each other");
+  return { missing, unflushed, candidates };
 }
 
 /** Encodes both sets for the beginning of the log: the length of the first set, the first set, and the second. */

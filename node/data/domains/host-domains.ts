@@ -408,6 +408,7 @@ export class HostDomains {
   async boot(known: DomainRecord, { acceptsDevices = false } = {}): Promise<void> {
     this.refuseHalfRestored(known);
     refuseHalfImported(this.hypervisor(known.hypervisor), known);
+    await this.vbds.refuseIncomplete(known);
     const followed = await this.disks.follow(known, {});
     if (!acceptsDevices) await this.#refuseOtherDevices(followed);
     const fitting = await fitToGuest(this, this.#deps, followed, { acceptsDevices });

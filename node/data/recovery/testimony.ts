@@ -4,10 +4,8 @@
  */
 
 import type { GuestState, Testimony } from "../../../protocol/recovery.ts";
-import { blockCountOf, type Generation } from "../../../protocol/units.ts";
-import { FdByteFile } from "../../../storage/files/byte-file.ts";
+import type { Generation } from "../../../protocol/units.ts";
 import { presentAmong } from "../../../storage/files/hanging-disks.ts";
-import { PresenceLog } from "../../../storage/logs/presence-log.ts";
 import type { JournalEntry } from "../../../storage/metadata/journal-records.ts";
 import type { Metadata } from "../../../storage/metadata/metadata.ts";
 import { presentPoint } from "../../../storage/metadata/point-repository.ts";
@@ -16,6 +14,7 @@ import { isBootable } from "../../../storage/metadata/replica-repository.ts";
 import type { HostPaths } from "../../config/host-paths.ts";
 import { yieldsToTwin } from "../domains/guests/twins.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
+import { peekPresence } from "../migration/destination/presence-logs.ts";
 
 export type TestimonyDeps = { self: string; metadata: Metadata; domains: HostDomains; paths: HostPaths };
 
@@ -86,30 +85,15 @@ function guestOf(state: string, { isPaused }: { isPaused: boolean }): GuestState
 }
 
 async function incomingOf(
-  { migration, source: peer, generation, phase, domain }: Incoming,
+  incoming: Incoming,
   { domains, paths }: { domains: HostDomains; paths: HostPaths },
 ): Promise<NonNullable<Testimony["incoming"]>> {
+  const { migration, source: peer, generation, phase, domain } = incoming;
   let missingBlocks: number | undefined = domains.vbds
     .attachment(domain.id)
     ?.missing()
     .reduce((sum, { population }) => sum + population, 0);
-  if (missingBlocks === undefined && (phase === "prepared" || phase === "owner")) {
-    try {
-      missingBlocks = 0;
-      for (const { name, sizeBytes } of domain.vbds) {
-        const log = await PresenceLog.open(FdByteFile.open(paths.presenceLog(domain.id, name)), {
-          generation: generation + 1,
-          migration,
-          bootId: domains.vbds.bootId,
-          blockCount: blockCountOf(sizeBytes),
-        });
-        missingBlocks += log.missing.population;
-        await log.close();
-      }
-    } catch {
-      // The log of missing blocks cannot be read, so their number is unknown.
-      missingBlocks = undefined;
-    }
-  }
+  if (missingBlocks === undefined && (phase === "prepared" || phase === "owner"))
+    missingBlocks = (await peekPresence(incoming, { paths, bootId: domains.vbds.bootId }))?.missingBlocks;
   return { migration, peer, generation, phase, missingBlocks };
 }

@@ -377,6 +377,20 @@ describe("missing-block store: other operations", () => {
     await late;
   });
 
+  it("a block that arrives during a failed flush is missing again after a kill -9", async () => {
+    const inner = innerOf(2, false);
+    const file = new CrashingByteFile(new Random(1));
+    const presence = await PresenceLog.create(file, { ...IDENTITY, missing: BlockBitmap.full(2) });
+    const store = new MissingBlockStore({ store: inner, presence, pull: () => {} });
+    const flushed = store.flush();
+    await settle();
+    presence.markPresent(runOf(0));
+    inner.failAny();
+    await expect(flushed).rejects.toThrow();
+    const found = PresenceLog.peek(file.afterKill(), { ...IDENTITY, blockCount: 2 });
+    expect(found).toEqual({ missingBlocks: 2, hasFlushFailed: true });
+  });
+
   it("closing a store with missing blocks waits for a running write, so that its block is recorded as present", async () => {
     const inner = innerOf(1, false);
     const { store } = await worldOf(inner, [0]);

@@ -55,6 +55,7 @@ import type { DestinationDeps, ResumeHooks, TrustedCopy } from "./destination-de
 import { disksKnownTo, type KnownDisksDeps } from "./known-disks.ts";
 import { ArrivedCopies, NO_MEMORY } from "./no-guest.ts";
 import type { KnownDisks } from "./offer-reception.ts";
+import { peekPresence } from "./presence-logs.ts";
 
 export type IncomingDomainDeps = Pick<KnownDisksDeps, "templates"> &
   DataDeps<"self" | "hostName" | "metadata" | "paths" | "clock" | "log" | "faults" | "changed"> & {
@@ -503,6 +504,7 @@ export class DomainReception {
     // journal in that case, because the frozen guest is waiting.
     const record = staged === undefined ? await metadata.domains.get(domain.id) : this.#record();
     if (record === undefined) throw new Error(`no record of VM ${domain.id}`);
+    if (staged === undefined) await this.#endGuestAfterFailedFlush();
     const attachment =
       staged === undefined
         ? await domains.vbds.open(record, this.#arrivals(hooks))
@@ -525,6 +527,20 @@ export class DomainReception {
       });
     }
     return attachment;
+  }
+
+  /**
+   * Opening the disks after a failed flush gives up the writes that were not flushed, as a power cut does. A guest that
+   * has outlived the daemon would count on them: QEMU repeats only the flush.
+   */
+  async #endGuestAfterFailedFlush(): Promise<void> {
+    const { domains, paths, log } = this.#deps;
+    const { id, hypervisor } = this.#incoming.domain;
+    if (domains.vbds.attachment(id) !== undefined) return;
+    const presence = await peekPresence(this.#incoming, { paths, bootId: domains.vbds.bootId });
+    if (!presence?.hasFlushFailed) return;
+    log.error("a failed flush in post-copy has lost writes, so the VM's guest is ended", { domain: id });
+    await domains.hypervisor(hypervisor).destroy(id);
   }
 
   /**

@@ -15,6 +15,9 @@ import { expect, onTestFinished, test } from "vitest";
 import type { FaultPoint } from "../../../../../node/errors/fault-points.ts";
 import { quietly } from "../../../../../protocol/errors.ts";
 import { BLOCK_SIZE_BYTES } from "../../../../../protocol/units.ts";
+import { FdByteFile } from "../../../../../storage/files/byte-file.ts";
+import { decodeLogHeader, LOG_HEADER_BYTES, type LogHeader } from "../../../../../storage/logs/log-header.ts";
+import { PresenceLog } from "../../../../../storage/logs/presence-log.ts";
 import { loopDeviceOn } from "../../../../loop-devices.ts";
 import { lackFor, SmallDisk } from "../../../../small-disk.ts";
 import type { MemoryConnection } from "../../../transport/memory-network.ts";
@@ -303,6 +306,25 @@ test("a guest that a power cut has ended in post-copy counts as crashed", async 
   expect((await beta.parts.domains.mine(id)).state).toBe("crashed");
 });
 
+test("a guest that has outlived a failed flush in post-copy and the daemon is ended", async () => {
+  const stage = await killedInPostCopy();
+  const { alpha, beta, id } = stage;
+  const path = beta.parts.paths.presenceLog(id, "root");
+  const header = decodeLogHeader(readFileSync(path).subarray(0, LOG_HEADER_BYTES), "SJpresen") as LogHeader;
+  const log = await PresenceLog.open(FdByteFile.open(path), { ...header, migration: header.owner });
+  await expect(log.flush(() => Promise.reject(new Error("ENOSPC")))).rejects.toThrow("ENOSPC");
+  await log.close();
+
+  const goOn = await startUnanswered(stage);
+  expect((await beta.service.recovery.testify(id)).incoming?.missingBlocks).toBeGreaterThan(0);
+  await goOn();
+  expect((await beta.parts.domains.mine(id)).state).toBe("crashed");
+  await beta.service.recovery.carryOutAlone(id);
+  expect((await beta.parts.domains.mine(id)).state).toBe("running");
+  await finishPostCopy(stage);
+  expect((await beta.disk(id)).equals(await alpha.disk(id))).toBe(true);
+});
+
 test("disks that lack blocks are neither opened nor resized before their migration goes on", async () => {
   const stage = await killedInPostCopy();
   const { alpha, beta, id } = stage;
@@ -313,6 +335,11 @@ test("disks that lack blocks are neither opened nor resized before their migrati
   await expect(beta.service.recovery.carryOutAlone(id)).rejects.toMatchObject(busy);
   const larger = { vbd: "root", sizeBytes: 2 << 20 };
   await expect(beta.service.domains.resize(id, larger)).rejects.toMatchObject(busy);
+  const { path } = (await beta.parts.metadata.vbds.get(id, "root"))!;
+  truncateSync(path, larger.sizeBytes);
+  await expect(domains.boot(await domains.mine(id))).rejects.toMatchObject(busy);
+  expect((await domains.mine(id)).vbds[0]?.sizeBytes).toBe(1 << 20);
+  truncateSync(path, 1 << 20);
   await goOn();
   await finishPostCopy(stage);
   expect((await beta.disk(id)).equals(await alpha.disk(id))).toBe(true);
