@@ -352,7 +352,7 @@ const stores: readonly Mutant[] = [
   {
     name: "a flush does not make presence durable",
     file: "storage/logs/missing-block-store.ts",
-    find: `    if (!this.#presence.flushNeeded && this.#flushesRunning === 0) return this.#store.flush();`,
+    find: `    if (isSettled && this.#flushesRunning === 0) return this.#store.flush();`,
     replace: `    if (this.#flushesRunning === 0) return this.#store.flush();`,
   },
   {
@@ -365,8 +365,8 @@ const stores: readonly Mutant[] = [
   {
     name: "after a power loss, blocks count as present that were not flushed",
     file: "storage/logs/presence-log.ts",
-    find: `if (header.bootId === bootId) {`,
-    replace: `if (header.bootId !== "") {`,
+    find: `if (header.bootId !== bootId)`,
+    replace: `if (header.bootId === NO_BOOT)`,
   },
   {
     name: "a block is present in memory before it is in the log",

@@ -93,7 +93,12 @@ async function incomingOf(
     .attachment(domain.id)
     ?.missing()
     .reduce((sum, { population }) => sum + population, 0);
-  if (missingBlocks === undefined && (phase === "prepared" || phase === "owner"))
-    missingBlocks = (await peekPresence(incoming, { paths, bootId: domains.vbds.bootId }))?.missingBlocks;
+  if (missingBlocks === undefined && (phase === "prepared" || phase === "owner")) {
+    // If a log cannot be read, the number is unknown.
+    const presence = await peekPresence(incoming, { paths, bootId: domains.vbds.bootId }).catch(
+      () => undefined,
+    );
+    missingBlocks = presence?.missingBlocks;
+  }
   return { migration, peer, generation, phase, missingBlocks };
 }

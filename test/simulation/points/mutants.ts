@@ -32,8 +32,8 @@ export const POINT_MUTANTS: readonly Mutant[] = [
   {
     name: "the logs of older points are deleted",
     file: `${FOLDER}/kept-points.ts`,
-    find: "const needed = (held?.older ?? []).map(({ undo }) => undo);",
-    replace: "const needed: string[] = [];",
+    find: "const needed = [...(held?.older ?? []).map(({ undo }) => undo), ...this.#spared];",
+    replace: "const needed = [...this.#spared];",
   },
   {
     name: "an adoption stops one point short",

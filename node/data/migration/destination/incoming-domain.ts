@@ -514,7 +514,7 @@ export class DomainReception {
     // After a restart of the daemon the VM may already be running: guests outlive the daemon. Ask for a paused
     // guest too, because no failed `resume` would show that it has ended.
     const status = staged === undefined || this.isPaused ? await hypervisor.status(domain.id) : SUSPENDED;
-    if (hasEnded(status)) await this.#noteLostGuest(status);
+    if (hasEnded(status)) await this.#noteLostGuest(status, record);
     if (status.state === "suspended" || status.state === "incoming") {
       await (this.isPaused ? hypervisor.manager?.arrivesPaused(domain.id) : hypervisor.resume(domain.id));
       void this.#deps.hooks.run("post-resume", {
@@ -538,7 +538,7 @@ export class DomainReception {
     const { id, hypervisor } = this.#incoming.domain;
     if (domains.vbds.attachment(id) !== undefined) return;
     const presence = await peekPresence(this.#incoming, { paths, bootId: domains.vbds.bootId });
-    if (!presence?.hasFlushFailed) return;
+    if (!presence.hasFlushFailed) return;
     log.error("a failed flush in post-copy has lost writes, so the VM's guest is ended", { domain: id });
     await domains.hypervisor(hypervisor).destroy(id);
   }
@@ -546,9 +546,10 @@ export class DomainReception {
   /**
    * Records a guest that has ended before it ran as crashed, so that `recover` boots it: libvirt reports a killed guest
    * without a definition as shut off. So do libvirt and Xen after a power cut, so the same holds for a guest from before
-   * a restart of the daemon, unless it is known to have shut down.
+   * a restart of the daemon, unless it is known to have shut down. `before` is the VM's record before its disks were
+   * opened: from then on, any guest that is off may be recorded as stopped.
    */
-  async #noteLostGuest({ detail }: DomainStatus): Promise<void> {
+  async #noteLostGuest({ detail }: DomainStatus, before: DomainRecord): Promise<void> {
     const { domains, metadata, self, log, changed } = this.#deps;
     const { id } = this.#incoming.domain;
     this.whyGuestLost = detail ?? "its process has ended";
@@ -556,7 +557,7 @@ export class DomainReception {
     await domains.exclusive(id, async () => {
       const record = await metadata.domains.get(id);
       if (record?.owner !== self || !(await this.hasGuestEnded())) return;
-      if (!this.#hasReceivedGuest && isOffState(record.state)) return;
+      if (!this.#hasReceivedGuest && isOffState(before.state)) return;
       await metadata.journal.commit({ domain: { ...record, state: "crashed" } });
       changed(id);
     });
