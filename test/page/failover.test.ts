@@ -56,7 +56,7 @@ describe.skipIf(LACKING !== undefined)(
         expect(await barriersOf(tab)).toEqual([]);
         await page.getByRole("button", { name: "Replicate", exact: true }).click();
         await page.getByRole("dialog").getByText("a failover loses them").waitFor();
-        await page.getByRole("button", { name: "Close" }).click();
+        await page.getByRole("button", { name: "Close", exact: true }).click();
         await page
           .getByRole("row", { name: new RegExp(`^${host} every 10 s, keeps 3 point 1\\.\\d+`) })
           .waitFor();
