@@ -374,6 +374,8 @@ export type ReplicationSide = {
   outrun(query: string, host: string): Promise<Outrun | undefined>;
   /** Stops sending recovery points of the VM to one host, or to all. Returns the hosts that no longer get any. */
   unprotect(query: string, host?: string): Promise<readonly string[]>;
+  /** Sends a new point to each replica whose point is too old for the failover that the VM has just got. */
+  failoverBegun(id: string): Promise<void>;
   /** Says which recovery points this host has of another host's VM. */
   heldPoints(id: string): Promise<HeldPoints>;
   /** Says between which hosts, by name, a migration would move the VM's schedules. */

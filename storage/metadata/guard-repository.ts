@@ -83,6 +83,10 @@ export class GuardRepository {
     this.#invitations = new RecordSpace(store, "invitation", Invitation);
   }
 
+  async get(domain: string): Promise<StoredGuard | undefined> {
+    return this.#records.get(domain);
+  }
+
   async list(): Promise<StoredGuard[]> {
     return this.#records.list();
   }

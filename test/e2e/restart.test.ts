@@ -205,6 +205,27 @@ test("a renamed domain with a larger disk restarts on the next host if the elect
   await untilShown(beta, runsOn(gamma));
 }, 480_000);
 
+test("a replica with a long interval can take over soon after failover is enabled, and after a failover", async () => {
+  const [alpha, beta, gamma] = await threeHosts();
+  const hasPoint = (host: string, generation: number) => (seen: DomainDetail) =>
+    seen.protection?.find(({ hostName }) => hostName === host)?.point?.name.startsWith(`${generation}.`) ===
+    true;
+  await sojournJson(alpha, "protect", "web", "--on", "gamma", "--every", "1h");
+  await untilShown(alpha, hasPoint("gamma", 1));
+  await sojournJson(alpha, "migrate", "web", "beta");
+  await sojournJson(beta, "protect", "web", "--failover");
+  expect((await untilShown(beta, isReady)).restart?.takesOver).toBe("gamma");
+
+  await sojournJson(beta, "protect", "web", "--on", "alpha", "--every", "1h");
+  await untilShown(beta, (seen) => isReady(seen) && hasPoint("alpha", 2)(seen));
+  await losePower(beta);
+  const isElsewhere = (seen: DomainDetail): boolean => runsOn(alpha)(seen) || runsOn(gamma)(seen);
+  const { hostName, generation } = await untilShown(alpha, isElsewhere);
+  const [owner, other] = hostName === "alpha" ? [alpha, gamma] : [gamma, alpha];
+  await untilShown(owner, hasPoint(other.name, generation));
+  await untilShown(owner, ({ restart }) => restart?.takesOver === other.name);
+}, 480_000);
+
 test("`drain` moves a guarded domain to the host that would take over", async () => {
   const [alpha, beta] = await threeHosts();
   await sojournJson(alpha, "protect", "web", "--restart", "--witness", "gamma");

@@ -70,6 +70,7 @@ async function guard(
       await deps.data().replication.unprotect(record.id, copy);
     throw error;
   }
+  await deps.data().replication.failoverBegun(record.id);
   return record;
 }
 

@@ -130,8 +130,9 @@ function successorOf({ fitness }: HolderStatus, about: About): Told {
     else if (lack !== undefined) {
       reasons.push(`${name} ${lack}`);
       lacksMemory ??= name;
-    } else if (point === undefined || Number.parseInt(point.name, 10) < claim.since)
-      reasons.push(`${name} has no recovery point yet`);
+    } else if (point === undefined) reasons.push(`${name} has no recovery point yet`);
+    else if (Number.parseInt(point.name, 10) < claim.since)
+      reasons.push(`${name} has no recovery point since the last failover, or since failover was enabled`);
     else if (refusal !== undefined) reasons.push(refusal);
     else ages.set(host, point.ageSeconds);
   }

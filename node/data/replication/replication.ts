@@ -35,6 +35,7 @@ import { afterLayers, type ReplicaLayersDeps } from "./replica-layers.ts";
 import { type CheckDeps, hasLostPoint, isAmong, replacedProblem } from "./resting-checks.ts";
 import {
   isScheduled,
+  isTooOldForFailover,
   lookOf,
   type MigrationPoint,
   problemOf,
@@ -113,7 +114,7 @@ export class Replication {
     await this.#deps.domains.jobs.stop(["point"]);
   }
 
-  /** Call this at once when a VM has started, ended, come or gone. Never rejects. */
+  /** Call this at once when a VM has started, ended, come or gone, or has got failover. Never rejects. */
   async changed(domain: string): Promise<void> {
     if (!this.#isStarted || this.#isStopped) return;
     await this.#load(domain).catch((error: unknown) =>
@@ -423,10 +424,11 @@ export class Replication {
         }
         this.#loaded.set(id, domain.generation);
       }
+      const claim = (await metadata.guards.get(id))?.claim;
       for (const schedule of this.#schedules.get(id)?.values() ?? []) {
         // A VM that is off gets its last point at once, and one that has started needs points again.
         const isDue = schedule.problem !== undefined || schedule.isLast === true || isOffState(domain.state);
-        if (isDue) schedule.dueAtMs = clock.nowMs();
+        if (isDue || isTooOldForFailover(schedule, claim)) schedule.dueAtMs = clock.nowMs();
         if (!isOffState(domain.state)) schedule.isLast = false;
       }
       this.#plan(id);

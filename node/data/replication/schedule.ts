@@ -2,6 +2,7 @@
 
 import { toType } from "../../../protocol/command-text.ts";
 import { messageOf } from "../../../protocol/errors.ts";
+import type { Claim } from "../../../protocol/failover/claim.ts";
 import type { Schedule as ToldSchedule } from "../../../protocol/messages.ts";
 import { BLOCK_SIZE_BYTES } from "../../../protocol/units.ts";
 import type { ReplicationRecord } from "../../../storage/metadata/records.ts";
@@ -61,6 +62,13 @@ export type Schedule = {
 
 export function isScheduled(record: ReplicationRecord): record is ScheduledRecord {
   return record.everyMs !== undefined;
+}
+
+/** Whether the replica's point is from before the VM's last failover, or from before its failover was enabled. */
+export function isTooOldForFailover({ record: { point } }: Schedule, claim: Claim | undefined): boolean {
+  return (
+    point !== undefined && claim !== undefined && claim.wish !== "ended" && point.generation < claim.since
+  );
 }
 
 /**

@@ -47,6 +47,10 @@ export class ReplicationService implements ReplicationSide {
     return this.#deps.replication.unprotect(query, host);
   }
 
+  failoverBegun(id: string): Promise<void> {
+    return this.#deps.replication.changed(id);
+  }
+
   async changesOfMove(query: string, move: PlannedMove): Promise<ScheduleChange[]> {
     return this.#deps.replication.changesOfMove(await this.#deps.domains.mine(query), move);
   }
