@@ -6,6 +6,7 @@ import type { Command } from "commander";
 import { toType } from "../../protocol/command-text.ts";
 import type { ApiErrorBody } from "../contract/api.ts";
 import type { ControlClient } from "../contract/client.ts";
+import { mayRunTwiceText } from "../contract/start-words.ts";
 import { type ApiOptions, addApiCommand, callAnywhere, printResult, withClient } from "./command.ts";
 import { tellingWhatGoesOn } from "./interrupted.ts";
 import { printable, UsageError } from "./output.ts";
@@ -174,5 +175,5 @@ function addReboot(program: Command): void {
 function risk({ unheard = [], notes = [] }: Started): string {
   const noted = notes.map((note) => `; ${printable(note)}`).join("");
   if (unheard.length === 0) return noted;
-  return `${noted}; ${unheard.map(printable).join(" and ")} did not answer: if the VM was adopted there, it now runs twice, until the hosts reach each other; check that`;
+  return `${noted}; ${mayRunTwiceText(unheard.map(printable))}`;
 }

@@ -9,6 +9,7 @@ import type { ComponentChildren } from "preact";
 import { useEffect, useRef, useState } from "preact/hooks";
 import { commandLine } from "../../protocol/command-text.ts";
 import type { Api, DomainRow, Migration } from "../contract/api.ts";
+import { mayRunTwiceText } from "../contract/start-words.ts";
 import { ask, contact, part, Refused } from "./client.ts";
 import { mayCancel } from "./migrations.ts";
 import { refresh } from "./resources.ts";
@@ -263,9 +264,7 @@ export function PowerButton({ domain, isOn, refusal }: PowerProps) {
       `/domains/${part(id)}/power`,
       request,
     );
-    if (unheard.length === 0) return { notes };
-    const risk = `if ${name} was adopted there, it now runs twice, until the hosts reach each other; check that`;
-    return { notes: [`${unheard.join(" and ")} did not answer: ${risk}`, ...notes] };
+    return { notes: unheard.length === 0 ? notes : [mayRunTwiceText(unheard, name), ...notes] };
   };
   const asks = (): Question =>
     isOn

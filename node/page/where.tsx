@@ -4,6 +4,7 @@
  */
 
 import type { DomainRow, MemberRow, Migration, ReplicaSummary } from "../contract/api.ts";
+import { formerNames, isFormer } from "../contract/former-hosts.ts";
 import type { List } from "./client.ts";
 import { found } from "./find.tsx";
 import { Bar, Mark } from "./marks.tsx";
@@ -25,10 +26,8 @@ export function Where({ domains, hosts, moves }: WhereProps) {
     self ||
     domains.some((row) => row.host === host || row.replicas.some((copy) => copy.hostName === hostName)) ||
     hosts.length <= COLUMNS_MAX;
-  const members = hosts.filter(({ state }) => state !== "left" && state !== "revoked");
-  const columns = members.filter(isUsed);
-  const former = new Set(hosts.map(({ hostName }) => hostName));
-  for (const { hostName } of members) former.delete(hostName);
+  const columns = hosts.filter((host) => !isFormer(host) && isUsed(host));
+  const former = formerNames(hosts);
   const rows = shown.slice(0, ROWS_MAX);
   const more = shown.length - rows.length;
   return (

@@ -8,6 +8,7 @@ import type {
   ReplicaSummary,
   SeenDomain,
 } from "../../contract/api.ts";
+import { formerNames } from "../../contract/former-hosts.ts";
 
 export function seenDomain({ config: _, vbdFiles, ...rest }: DomainDetail): SeenDomain {
   if (vbdFiles === undefined) return rest;
@@ -38,13 +39,6 @@ export function hostDetail(
     ifItDied: domains.filter((row) => row.host === host).map((row) => lossOf(row, lost)),
     copies,
   };
-}
-
-/** Returns the names of revoked and departed hosts, unless a member has the same name. */
-function formerNames(members: readonly MemberRow[]): string[] {
-  const present = members.filter(({ state }) => state !== "revoked" && state !== "left");
-  const presentNames = new Set(present.map(({ hostName }) => hostName));
-  return members.map(({ hostName }) => hostName).filter((name) => !presentNames.has(name));
 }
 
 /** `lostHosts`: the names of the hosts whose copies do not count. */

@@ -5,6 +5,7 @@
 
 import { toType } from "../../../protocol/command-text.ts";
 import type { DomainRow, MemberRow, ReplicaSummary, Want } from "../../contract/api.ts";
+import { formerNames } from "../../contract/former-hosts.ts";
 import { lostAmong, NAMED_MAX } from "../failover/lost-hosts.ts";
 import type { ToldHealth } from "../health/cluster-health.ts";
 import { protectAdvice } from "../health/late-replicas.ts";
@@ -34,13 +35,6 @@ export function missingReplicas({ members, domains, told, isSingleCopy }: Facts)
 /** If the kind is not known: only a recovery point can be of the VM's `present` generation. */
 function getsWrites({ kind, generation }: ReplicaSummary, present: number): boolean {
   return kind === undefined ? generation >= present : kind === "replica";
-}
-
-/** Returns the names of revoked and departed hosts, unless a member has the same name. */
-function formerNames(members: readonly MemberRow[]): ReadonlySet<string> {
-  const isFormer = ({ state }: MemberRow): boolean => state === "revoked" || state === "left";
-  const byName = [...Map.groupBy(members, ({ hostName }) => hostName)];
-  return new Set(byName.flatMap(([name, hosts]) => (hosts.every(isFormer) ? [name] : [])));
 }
 
 function withoutCopy(domains: readonly DomainRow[]): Want[] {

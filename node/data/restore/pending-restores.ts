@@ -116,8 +116,8 @@ export class PendingRestores {
     if (hypervisor.manager === undefined && (await hypervisor.status(domain)).state === "crashed")
       await hypervisor.destroy(domain);
     log.info("an interrupted restore goes on in the background", { domain });
-    // The daemon's stop does not wait for this job: the next daemon repeats it.
     const whole = await domains.jobs.begin(record, "restore");
+    // The daemon's stop does not wait for this job: the next daemon repeats it.
     void domains.jobs
       .run(record, "switch", async () => logNotes(await domains.unfinishedRestores.get(domain)?.settle()))
       .catch((error: unknown) => this.#logFailure(file, error))

@@ -1,0 +1,14 @@
+/** Tells the hosts that were revoked or have left from the members. The daemon and the page use the same rule. */
+
+import type { MemberRow } from "./api.ts";
+
+export function isFormer({ state }: MemberRow): boolean {
+  return state === "revoked" || state === "left";
+}
+
+/** Returns the names of revoked and departed hosts, unless a member has the same name. */
+export function formerNames(hosts: readonly MemberRow[]): ReadonlySet<string> {
+  const names = new Set(hosts.map(({ hostName }) => hostName));
+  for (const host of hosts) if (!isFormer(host)) names.delete(host.hostName);
+  return names;
+}
