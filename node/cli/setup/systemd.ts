@@ -139,6 +139,7 @@ ConditionPathExists=${keyFile(dataDir).replaceAll("%", "%%")}
 Type=oneshot
 RemainAfterExit=yes
 Environment=${quoted(`SOJOURN_DATA=${dataDir}`)}
+Environment=DRAIN_OPTIONS=
 Environment=UNDRAIN_OPTIONS=--crashed
 EnvironmentFile=-${SETTINGS_FILE}
 # The minus: one domain that does not start is no failure of the unit, which would end all others at once.
