@@ -52,7 +52,7 @@ export function apiHandlers(deps: ApiDeps): ApiHandlers {
   return withTypedNames(deps, {
     ...hostHandlers(deps),
     ...memberHandlers(deps),
-    ...clusterHandlers(deps),
+    ...clusterHandlers(deps, health),
     ...operatorHandlers(deps),
     ...own,
     ...travelling,

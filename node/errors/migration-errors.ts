@@ -11,11 +11,17 @@ export const MIGRATION_ERRORS = {
     ({ migration }) => `no migration ${migration} is known here`,
     () => "`sojourn history <vm>` lists a VM's migrations",
   ),
-  MIGRATION_BUSY: entry<{ domain: string; migration: string }>(
+  MIGRATION_BUSY: entry<{ domain: string; migration: string; waitsFor?: string }>(
     1,
     "The VM is already being migrated.",
-    ({ domain, migration }) => `${domain} is being migrated already (${migration})`,
-    ({ domain }) => `wait for it, or ${toType`sojourn cancel ${domain}`}`,
+    ({ domain, migration, waitsFor }) =>
+      waitsFor === undefined
+        ? `${domain} is being migrated already (${migration})`
+        : `a migration of ${domain} has ended, but ${waitsFor} has not confirmed that yet (${migration})`,
+    ({ domain, waitsFor }) =>
+      waitsFor === undefined
+        ? `wait for it, or ${toType`sojourn cancel ${domain}`}; if its other host is lost, ${toType`sojourn recover ${domain}`} says what to do`
+        : `bring ${waitsFor} up; if it is lost for good, type ${toType`sojourn revoke ${waitsFor}`}`,
   ),
   MIGRATION_TO_SELF: entry<{ domain: string; host: string }>(
     1,

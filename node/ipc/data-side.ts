@@ -408,6 +408,11 @@ export type RecoverySide = {
   adopt(id: string, word: AdoptionWord): Promise<{ did: string }>;
   /** Marks this host's copy of a lost VM as `gone`, and stops its guest if one still exists. Keeps the disks. */
   retire(id: string): Promise<void>;
+  /**
+   * Ends the guest and the migration of a VM whose missing blocks will never arrive, and keeps its disks aside. Returns
+   * their paths. Does nothing if the VM is not in post-copy.
+   */
+  abandonPostCopy(id: string): Promise<readonly string[]>;
 };
 
 /** Reports the state of VMs. These methods only read, and have a time limit: see `control/data-reads.ts`. */

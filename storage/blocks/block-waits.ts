@@ -10,6 +10,7 @@ export class BlockWaits {
   readonly #wanted: (block: BlockIndex) => boolean;
   readonly #waits = new Map<BlockIndex, Wait[]>();
   readonly #requested = new Set<BlockIndex>();
+  #refusal: Error | undefined;
 
   constructor(pull: (runs: readonly BlockRun[]) => void, wanted: (block: BlockIndex) => boolean) {
     this.#pull = pull;
@@ -18,6 +19,7 @@ export class BlockWaits {
 
   /** Completes when every block of `runs` is present. Requests the blocks that were not requested yet. */
   wait(runs: readonly BlockRun[]): Promise<void> {
+    if (this.#refusal !== undefined) return Promise.reject(this.#refusal);
     const { promise, resolve, reject } = Promise.withResolvers<void>();
     const wait: Wait = { blocksLeft: 0, resolve, reject };
     for (const block of blocksOf(runs)) {
@@ -65,7 +67,9 @@ export class BlockWaits {
     }
   }
 
+  /** Fails all waits, and all later ones. */
   rejectAll(error: Error): void {
+    this.#refusal = error;
     const all = [...this.#waits.values()].flat();
     this.#waits.clear();
     this.#requested.clear();

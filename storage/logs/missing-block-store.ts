@@ -216,7 +216,7 @@ export class MissingBlockStore implements BlockStore {
     return this.#closing;
   }
 
-  /** Fails the operations that wait for a missing block. */
+  /** Fails the operations that wait for a missing block, now or later. */
   refuseWaiting(): void {
     this.#waits.rejectAll(
       new StorageError({ code: "STORAGE_PULL_FAILED", operation: "close", reason: "the disk was closed" }),

@@ -43,6 +43,19 @@ export class CustodyRepository extends Repository<CustodyRecord> {
     return this.records.get(domain, generation);
   }
 
+  /** Returns when each of these generations has ended; undefined if no readable certificate says so. */
+  async endTimes(stays: readonly { domain: string; generation: number }[]): Promise<(number | undefined)[]> {
+    const keys = stays.map(({ domain, generation }) => keyOf("custody", domain, generation + 1));
+    return (await this.store.getMany(keys)).map((value, index) => {
+      try {
+        return value && this.records.decode(keys[index]!, value).certificate.timeMs;
+      } catch {
+        // A damaged certificate must not hide the VM from lists.
+        return undefined;
+      }
+    });
+  }
+
   /**
    * Returns the ownership history of a VM: the certificates of its handovers, the oldest first. Without a VM, returns
    * all chains, one after the other.

@@ -3,6 +3,7 @@
  * points.
  */
 
+import type { Metadata } from "./metadata.ts";
 import type { ReplicaRecord, ReplicationRecord } from "./records.ts";
 
 export type KnownCopy = Pick<ReplicaRecord, "host" | "generation" | "updatedAt"> & {
@@ -25,4 +26,20 @@ export function copiesOf(
     .filter(({ generation }) => generation > 0)
     .toSorted((a, b) => b.generation - a.generation || b.updatedAt - a.updatedAt)
     .filter(({ host }, index, all) => all.findIndex((other) => other.host === host) === index);
+}
+
+/**
+ * Lists the replicas of one VM, or of all, with times for people. A migration stores all that it hears of with its own
+ * time, but none is newer than the end of its generation.
+ */
+export async function datedReplicas(
+  { replicas, custody }: Pick<Metadata, "replicas" | "custody">,
+  domain?: string,
+): Promise<ReplicaRecord[]> {
+  const stored = await replicas.list(domain);
+  const endsMs = await custody.endTimes(stored);
+  return stored.map((replica, index) => ({
+    ...replica,
+    updatedAt: Math.min(replica.updatedAt, endsMs[index] ?? Number.POSITIVE_INFINITY),
+  }));
 }

@@ -89,6 +89,30 @@ test("a revoked host boots no VM that has a replica, says why, and its remedy le
   await alone.call("destroy", WEB);
 });
 
+test("the copy of a revoked host is listed with its true age, until a member has that host's name", async () => {
+  const cluster = await Cluster.start({ names: ["beta", "alpha", "gamma"] });
+  onTestFinished(() => cluster.stop());
+  const [alpha, beta, gamma] = [cluster.host("alpha"), cluster.host("beta"), cluster.host("gamma")];
+  await createDomain(alpha, "web", { fillBytes: MIB, vbdBytes: 4 * MIB, workload: "idle" });
+  await alpha.call("migrate", { ...WEB, to: "beta" });
+  const leftAtMs = Date.now();
+  expect(await sojourn(beta, "revoke", "alpha")).toMatchObject({ code: 0 });
+  await beta.call("migrate", { ...WEB, to: "gamma" });
+  const onAlpha = async (host: ClusterHost) =>
+    (await host.call("show", WEB)).replicas.find(({ hostName }) => hostName === "alpha");
+  await until("beta tells when the VM left alpha", async () => {
+    const atLeastSeconds = (Date.now() - leftAtMs) / 1000;
+    const { generation, replicas } = await beta.call("show", WEB);
+    const { ageSeconds = 0 } = replicas.find(({ hostName }) => hostName === "alpha") ?? {};
+    return (generation === 3 && ageSeconds >= atLeastSeconds) || undefined;
+  });
+  expect(await onAlpha(gamma)).toMatchObject({ generation: 1 });
+
+  await withNewKey(alpha, "join", await tokenOf(beta));
+  for (const host of [gamma, beta]) await expect.poll(() => onAlpha(host)).toBeUndefined();
+  await gamma.call("destroy", WEB);
+});
+
 test("a lost site's revoked hosts boot no such VM, although they find each other", async () => {
   const cluster = await Cluster.start({ names: ["beta", "alpha", "gamma"] });
   onTestFinished(() => cluster.stop());

@@ -1,5 +1,6 @@
 /** The control API's methods for the cluster itself, such as inviting and revoking hosts. */
 
+import { postCopies } from "../../../storage/metadata/post-copies.ts";
 import type { Api, ApiHandlers, InvitationRow } from "../../contract/api.ts";
 import { callerName } from "../../contract/caller-name.ts";
 import type { Cluster } from "../../control/cluster/cluster.ts";
@@ -7,6 +8,7 @@ import { type Invitation, invitationId } from "../../control/cluster/invitations
 import { NodeError } from "../../errors/errors.ts";
 import type { ApiDeps } from "../deps.ts";
 import { refuseLastVoter } from "../failover/failover-commands.ts";
+import type { ClusterHealth } from "../health/cluster-health.ts";
 import { hostCalled, hostNameOf } from "../names.ts";
 import { admittedRow, octets } from "./operator-methods.ts";
 
@@ -23,7 +25,7 @@ const OVERLAP_MS = 24 * 60 * 60_000;
 
 type Methods = "invite" | "invitations" | "withdraw" | "join" | "admitted" | "revoke" | "rotate-secret";
 
-export function clusterHandlers(deps: ApiDeps): Pick<ApiHandlers, Methods> {
+export function clusterHandlers(deps: ApiDeps, health: ClusterHealth): Pick<ApiHandlers, Methods> {
   const { cluster, hostCluster, self, hostName } = deps;
   const id = (): string => {
     const known = cluster.id;
@@ -60,7 +62,7 @@ export function clusterHandlers(deps: ApiDeps): Pick<ApiHandlers, Methods> {
     },
     revoke: (params) => {
       id();
-      return revoke(deps, params);
+      return revoke(deps, health, params);
     },
     "rotate-secret": async ({ overlapMs = OVERLAP_MS }) => {
       const { epoch, othersEndAtMs } = await cluster.rotateSecret(overlapMs);
@@ -71,6 +73,7 @@ export function clusterHandlers(deps: ApiDeps): Pick<ApiHandlers, Methods> {
 
 async function revoke(
   deps: ApiDeps,
+  health: ClusterHealth,
   {
     host: query,
     reason = "no reason given",
@@ -102,6 +105,7 @@ async function revoke(
   const domains = domainsOf(deps, hosts);
   if (!force) {
     refuseDomains(domains);
+    await refuseSources(deps, health, hosts);
     refuseLastVoter(deps, hosts);
   }
   const before = cluster.members().filter((member) => member.host !== host);
@@ -132,6 +136,20 @@ function invitationRow(invitation: Invitation): InvitationRow {
 function revokedAs(cluster: Cluster, query: string) {
   const revoked = [...(cluster.list()?.revoked().values() ?? [])];
   return revoked.find(({ host, name }) => host === query || name === query);
+}
+
+/** Throws USAGE if a VM still fetches blocks from one of these hosts. Other hosts say so only of a silent source. */
+async function refuseSources(deps: ApiDeps, health: ClusterHealth, hosts: readonly string[]): Promise<void> {
+  const names = hosts.map((host) => hostNameOf(deps, host));
+  const own = (await postCopies(deps.metadata)).find(({ source }) => hosts.includes(source));
+  health.refresh();
+  const told = (await health.forStatus()).wants.find(
+    ({ code, host }) => code === "SOURCE_SILENT" && names.some((name) => name === host),
+  );
+  const [vm, source] = own ? [own.name, hostNameOf(deps, own.source)] : [told?.domain, told?.host];
+  if (vm === undefined) return;
+  const reason = `${vm} still lacks blocks that only ${source} has, and would never get them: let its migration finish. If ${source} is lost for good, add --force`;
+  throw new NodeError("USAGE", { reason });
 }
 
 type LeftDomain = { name: string; hostName: string; copies: string[] };

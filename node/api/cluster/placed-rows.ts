@@ -4,7 +4,8 @@ import type { Placement } from "../../../protocol/placement.ts";
 import type { DomainRow, DomainRowState, ReplicaSummary } from "../../contract/api.ts";
 import type { HostMembership } from "../../control/membership/host-membership.ts";
 import type { DomainView } from "../../control/placement/host-placements.ts";
-import { hostNameOf, type Names } from "../names.ts";
+import type { ApiDeps } from "../deps.ts";
+import { hostNameOf, isFormerNamesake, type Names } from "../names.ts";
 
 type Twins = Names & { membership: Pick<HostMembership, "isTwice"> };
 
@@ -50,8 +51,12 @@ export function placedAgeSeconds(
   return Math.max(0, Math.min(saidSeconds, heardSeconds));
 }
 
-export function placedReplicas(names: Names, { replicas, generation: present }: Placement): ReplicaSummary[] {
-  return replicas.map(({ host, generation, atMs, dirtyBlocks }) => ({
+export function placedReplicas(
+  names: Pick<ApiDeps, "self" | "hostName" | "peers">,
+  { replicas, generation: present }: Placement,
+): ReplicaSummary[] {
+  const shown = replicas.filter(({ host }) => !isFormerNamesake(names, host));
+  return shown.map(({ host, generation, atMs, dirtyBlocks }) => ({
     hostName: hostNameOf(names, host),
     generation,
     ageSeconds: Math.max(0, (Date.now() - atMs) / 1000),

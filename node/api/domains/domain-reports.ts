@@ -5,14 +5,14 @@
 
 import { BLOCK_SIZE_BYTES } from "../../../protocol/units.ts";
 import { hangingAmong, isAsked } from "../../../storage/files/hanging-disks.ts";
-import { copiesOf, type KnownCopy } from "../../../storage/metadata/known-copies.ts";
+import { copiesOf, datedReplicas, type KnownCopy } from "../../../storage/metadata/known-copies.ts";
 import { presentPoint } from "../../../storage/metadata/point-repository.ts";
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
 import type { DomainRow, ReplicaSummary } from "../../contract/api.ts";
 import { nodeErrorOf } from "../../errors/told-errors.ts";
 import type { DomainReport, FullDomainReport, ReportRequest } from "../../ipc/data-side.ts";
 import type { ApiDeps } from "../deps.ts";
-import { hostNameOf } from "../names.ts";
+import { hostNameOf, isFormerNamesake } from "../names.ts";
 import { behindBytesOf } from "../replication/replication-rows.ts";
 import { olderRow } from "./older-rows.ts";
 
@@ -39,10 +39,12 @@ export async function reportsOf(
 ): Promise<SeenDomain[]> {
   const { metadata, placements, self } = deps;
   const [only] = records.length === 1 ? records : [];
-  const replicas = Map.groupBy(await metadata.replicas.list(only?.id), ({ domain }) => domain);
+  const replicas = Map.groupBy(await datedReplicas(metadata, only?.id), ({ domain }) => domain);
   const replications = Map.groupBy(await metadata.replications.list(only?.id), ({ domain }) => domain);
   const known = records.map(({ id, owner }) =>
-    copiesOf(replicas.get(id) ?? [], replications.get(id) ?? []).filter(({ host }) => host !== owner),
+    copiesOf(replicas.get(id) ?? [], replications.get(id) ?? []).filter(
+      ({ host }) => host !== owner && !isFormerNamesake(deps, host),
+    ),
   );
   const withPoints = new Set((await metadata.points.list()).map(({ domain }) => domain));
   const asked = records.map((record, index) => {

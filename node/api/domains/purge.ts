@@ -6,7 +6,9 @@
 
 import { toType } from "../../../protocol/command-text.ts";
 import { isOffState } from "../../../protocol/travelling-state.ts";
+import { isPresent } from "../../../storage/files/missing.ts";
 import type { Metadata } from "../../../storage/metadata/metadata.ts";
+import { postCopyOf } from "../../../storage/metadata/post-copies.ts";
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
 import type { Api, Purged, Released } from "../../contract/api.ts";
 import type { Failover } from "../../control/failover/failover.ts";
@@ -28,7 +30,7 @@ export type PurgeDeps = {
   placements: Pick<HostPlacements, "view" | "find" | "giveUp">;
   recovery: Pick<Recovery, "unfenced" | "isExcluded">;
   failover: Pick<Failover, "end" | "look">;
-  data(): Pick<DataSide, "domains">;
+  data(): Pick<DataSide, "domains" | "recovery">;
 };
 
 /** Removes the VM, or this host's replica of it. Throws DOMAIN_UNKNOWN, PURGE_REFUSED, DOMAIN_STATE, MIGRATION_BUSY. */
@@ -47,10 +49,18 @@ export async function purge(
   }
   if (record.owner === self) await refuseStray(deps, record);
   const replicas = await replicasOf(deps, record);
-  // Turn automatic failover off only if the VM is off: the purge of a running VM is refused below.
-  if (record.owner === self && isOffState(record.state)) await deps.failover.end(id);
+  const isIncomplete = await hasLostSource(deps, record);
+  // Turn automatic failover off only if the VM is off, or ends here: the purge of a running VM is refused below.
+  if (record.owner === self && (isOffState(record.state) || isIncomplete)) await deps.failover.end(id);
+  const aside = isIncomplete ? await deps.data().recovery.abandonPostCopy(id) : [];
   const left = await deps.data().domains.purge(id);
-  return { domain: id, name, left, replicas };
+  return { domain: id, name, left: [...new Set([...aside.filter(isPresent), ...left])], replicas };
+}
+
+/** Whether the VM lacks blocks that can never arrive, because the source of its migration is no member any more. */
+async function hasLostSource({ metadata, membership }: PurgeDeps, record: DomainRecord): Promise<boolean> {
+  const source = (await postCopyOf(metadata, record))?.source;
+  return source !== undefined && !membership.isMember(source);
 }
 
 /** Frees the name of a lost VM of which this host has no copy. Deletes nothing. */

@@ -30,6 +30,7 @@ import { type TriedCopies, triedHere } from "../trials/tried-copies.ts";
 import { relayQuotas } from "../ways/relay-quotas.ts";
 import { clusterWeakWays, ownWeakWays, type WeakWaysOfHost } from "../ways/weak-ways.ts";
 import type { ClockFacts } from "./clock-problems.ts";
+import { silentSources } from "./silent-sources.ts";
 import { failureText, type StatusFacts, statusOf } from "./status.ts";
 
 /** The problems that are left out of answers to other hosts. All other problems that name a VM are included. */
@@ -164,6 +165,7 @@ async function localFacts(
     later: await laterStates(deps),
     self: deps.self,
     ownNetworkProblems: await ownNetworkProblems(deps, domains),
+    silentSources: await silentSources(deps, members),
     narrowPaths: deps.narrowPaths(),
     portsProblem: deps.portsProblem(),
   };

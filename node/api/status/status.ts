@@ -77,6 +77,7 @@ export type StatusFacts = {
   checks?: readonly CopyCheck[];
   networks?: readonly NetworkRow[];
   ownNetworkProblems?: readonly Want[];
+  silentSources?: readonly Want[];
   relays?: readonly RelayQuota[];
   runs?: readonly MaintenanceRun[];
   /** True if the cluster has excluded this host. */
@@ -193,6 +194,7 @@ const RULES: readonly ((facts: StatusFacts) => Want[])[] = [
       };
     }),
   hangingDisks,
+  ({ silentSources = [] }) => [...silentSources],
   olderStates,
   newerCopies,
   stuckRestarts,

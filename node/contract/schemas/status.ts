@@ -20,6 +20,7 @@ export const WantCode = z.enum([
   "DISK_HANGS",
   "PATH_FOREIGN",
   "HOST_SILENT",
+  "SOURCE_SILENT",
   "MIGRATION_FAILED",
   "MIGRATION_STUCK",
   "SETTING_DOUBTFUL",

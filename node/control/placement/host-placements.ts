@@ -48,7 +48,7 @@ import { StrandedPlacements } from "./stranded.ts";
 import { Unlisted } from "./unlisted.ts";
 
 export type HostPlacementsDeps = ControlDeps<"self" | "hostName" | "log"> & {
-  metadata: Pick<Metadata, "placements" | "domains" | "vbds" | "replicas" | "replications"> & {
+  metadata: Pick<Metadata, "placements" | "domains" | "vbds" | "replicas" | "replications" | "custody"> & {
     /** Set if the database was ever repaired. */
     readonly repaired?: string | undefined;
   };
@@ -191,6 +191,12 @@ export class HostPlacements {
   view(domain: string): DomainView | undefined {
     const [claim = this.#stranded.get(domain), ...others] = this.#table.claims(domain);
     return claim === undefined || claim.state === "gone" ? undefined : { claim, others };
+  }
+
+  /** Returns the generation in which the VM was removed; 0 if it was not. That record hides claims up to this one. */
+  removedIn(domain: string): number {
+    const [claim] = this.#table.claims(domain);
+    return claim?.state === "gone" ? claim.generation : 0;
   }
 
   /** Returns this host's own placement record for the VM, if its generation is above `generation`. */

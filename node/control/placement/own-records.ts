@@ -1,6 +1,6 @@
 /** Reads what this host's journal has on its VMs, to tell the other hosts where they are. */
 
-import { copiesOf } from "../../../storage/metadata/known-copies.ts";
+import { copiesOf, datedReplicas } from "../../../storage/metadata/known-copies.ts";
 import type { Metadata } from "../../../storage/metadata/metadata.ts";
 import type { DomainRecord, ReplicationRecord } from "../../../storage/metadata/records.ts";
 import { guestSizesOf } from "./guest-sizes.ts";
@@ -14,7 +14,7 @@ export type MeasureReplicas = (
 
 export type OwnRecords = Pick<OwnPlacementDeps, "record" | "replicas">;
 
-type Journal = Pick<Metadata, "domains" | "vbds" | "replicas" | "replications">;
+type Journal = Pick<Metadata, "domains" | "vbds" | "replicas" | "replications" | "custody">;
 
 /**
  * The time of a replica's newest recovery point is rounded down to this unit. Otherwise every point would be gossiped
@@ -24,26 +24,26 @@ const FRESH_UNIT_MS = 10 * 60_000;
 
 /** Reads what this host's journal has on a VM. */
 export async function ownRecords(journal: Journal, domain: string): Promise<OwnRecords> {
-  const { domains, replicas, replications } = journal;
+  const { domains, replications } = journal;
   const record = await domains.get(domain);
   if (record === undefined) return { record, replicas: [] };
   return {
     record: await asPublished(journal, record),
-    replicas: copiesOf(await replicas.list(domain), rounded(await replications.list(domain))),
+    replicas: copiesOf(await datedReplicas(journal, domain), rounded(await replications.list(domain))),
   };
 }
 
 /**
- * Like `ownRecords` for all VMs, with three database queries and one for each qcow2 disk. Returns the VMs' ids, and a
+ * Like `ownRecords` for all VMs, with few database queries, and one for each qcow2 disk. Returns the VMs' ids, and a
  * function that returns one VM's records.
  */
 export async function allOwnRecords(
   journal: Journal,
 ): Promise<{ ids: readonly string[]; of(id: string): OwnRecords }> {
-  const { domains, replicas, replications } = journal;
+  const { domains, replications } = journal;
   const records = new Map<string, DomainRecord>();
   for (const record of await domains.list()) records.set(record.id, await asPublished(journal, record));
-  const copies = Map.groupBy(await replicas.list(), ({ domain }) => domain);
+  const copies = Map.groupBy(await datedReplicas(journal), ({ domain }) => domain);
   const kept = Map.groupBy(await replications.list(), ({ domain }) => domain);
   return {
     ids: [...records.keys()],

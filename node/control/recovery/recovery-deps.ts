@@ -34,6 +34,8 @@ export type RecoveryDeps = AdoptionDeps &
     claimants(domain: string): readonly { host: string; generation: number }[];
     /** Returns other members' VMs that are the same machine under another id, because one was restored from a backup. */
     relativesOf(domain: string): readonly { domain: string; hostName: string }[];
+    /** See `HostPlacements.removedIn`. */
+    removedIn(domain: string): number;
     members: RivalsDeps["members"];
     ownPast: RivalsDeps["ownPast"];
     laterStay: RivalsDeps["laterStay"];
@@ -92,6 +94,7 @@ export function recoveryParts(
       return view === undefined ? [] : [view.claim, ...view.others];
     },
     relativesOf: (domain) => placements.relativesOf(domain),
+    removedIn: (domain) => placements.removedIn(domain),
     copiesOf: (domain) => {
       const { host: owner, replicas = [] } = placements.view(domain)?.claim ?? {};
       const others = replicas.filter(({ host }) => host !== owner);

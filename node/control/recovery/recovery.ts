@@ -18,9 +18,11 @@ import {
   type Testimony,
 } from "../../../protocol/recovery.ts";
 import type { Generation } from "../../../protocol/units.ts";
+import { postCopyOf } from "../../../storage/metadata/post-copies.ts";
 import type { CustodyReport, RecoverReport } from "../../contract/api.ts";
 import { ApiError } from "../../errors/control-errors.ts";
 import { NodeError } from "../../errors/errors.ts";
+import { lostSourceRemedy, lostSourceText } from "../../errors/lost-source.ts";
 import { nodeErrorOf } from "../../errors/told-errors.ts";
 import type { KeyedNetwork } from "../../transport/key-ring.ts";
 import { withHostNames } from "../peers/host-names.ts";
@@ -62,6 +64,7 @@ type Outcome = {
   mine: Testimony;
   /** The VM's owner: the host that claims it under the highest generation, a number that grows with each move. */
   claim: Testimony["claim"];
+  isPeerSilent: boolean;
 };
 
 type Ends = {
@@ -303,8 +306,20 @@ export class Recovery {
     const outcome = outcomeOf({ ...turns, name, newer }, this.#deps);
     const older = await olderStateOf(this.#deps, id);
     if (older !== undefined) found.push(describeStates(older, this.#deps.nameOf));
-    const warned = warning !== undefined && { advice: `${outcome.advice}. ${warning}` };
-    return { domain: id, name, found, did, decision: decision.do, ...outcome, ...warned };
+    const lacks = turns.isPeerSilent ? await this.#lostSourceWarning(id) : undefined;
+    const advice = [outcome.advice, warning, lacks].filter((part) => part !== undefined).join(". ");
+    // `wait` tells the user that all is not well, as for any migration whose other end is silent.
+    const decided = lacks !== undefined && decision.do === "nothing" ? "wait" : decision.do;
+    return { domain: id, name, found, did, decision: decided, ...outcome, advice };
+  }
+
+  async #lostSourceWarning(id: string): Promise<string | undefined> {
+    const { metadata, hostName, nameOf, isMember } = this.#deps;
+    const record = await metadata.domains.get(id);
+    const { name, source } = (record && (await postCopyOf(metadata, record))) ?? {};
+    if (name === undefined || source === undefined) return undefined;
+    const facts = { name, hostName, source: nameOf(source), isMember: isMember(source) };
+    return `WARNING: ${lostSourceText(facts)}. What to do: ${lostSourceRemedy(facts)}`;
   }
 
   /**
@@ -460,7 +475,7 @@ export class Recovery {
       const ends = await this.#ends(id, liars.length === 0 ? peer : undefined, liars);
       const { mine, decision, claim } = ends;
       if (turn === 0) found.push(...told(ends, this.#deps));
-      const end = { did, found, decision, mine, claim };
+      const end = { did, found, decision, mine, claim, isPeerSilent: ends.theirs === undefined };
       const adopted = adopt === undefined ? undefined : await this.#adopt(id, ends, adopt);
       adopt = undefined;
       if (adopted !== undefined) {
@@ -520,7 +535,7 @@ export class Recovery {
       const domain = (await this.#find(id))?.name ?? id;
       throw new NodeError("HOST_EXCLUDED", { domain, dataDir, copy: "original disks" });
     }
-    const known = Math.max(heard, mine.had ?? 0);
+    const known = Math.max(heard, mine.had ?? 0, this.#deps.removedIn(id));
     const choice = (althoughOlder || word.point !== undefined) && { isChosen: true };
     const adopt = () => this.#deps.data().recovery.adopt(id, { ...word, ...choice, heard: known, rival });
     const { did } = await (failover?.adopting(id, adopt) ?? adopt());

@@ -8,7 +8,7 @@ import type { DomainRecord } from "../../../storage/metadata/records.ts";
 import { Turns } from "../../../storage/turns.ts";
 import type { RecoveryDeps } from "./recovery-deps.ts";
 
-type Deps = Pick<RecoveryDeps, "metadata" | "claimants" | "relativesOf" | "data" | "log">;
+type Deps = Pick<RecoveryDeps, "metadata" | "claimants" | "relativesOf" | "isMember" | "data" | "log">;
 
 const RETRY_MS = 5_000;
 
@@ -63,12 +63,22 @@ export class ReplacedCopies {
   async #retire(records: readonly DomainRecord[]): Promise<void> {
     const { claimants, relativesOf, data } = this.#deps;
     if (this.#isStopped) return;
-    const replaced = records.filter(
-      ({ id, state }) =>
-        (state === "away" || state === "prepared") &&
-        claimants(id).length === 0 &&
-        relativesOf(id).length > 0,
+    const copies = records
+      .filter(({ state }) => state === "away" || state === "prepared")
+      .map(({ id }) => id);
+    const replaced = [...new Set([...copies, ...(await this.#strandedArrivals())])].filter(
+      (id) => claimants(id).length === 0 && relativesOf(id).length > 0,
     );
-    await Promise.all(replaced.map(({ id }) => data().recovery.retire(id)));
+    await Promise.all(replaced.map((id) => data().recovery.retire(id)));
+  }
+
+  /** Returns the VMs that were arriving from a host which is no member any more. On a first visit they have no record. */
+  async #strandedArrivals(): Promise<string[]> {
+    const { metadata, isMember } = this.#deps;
+    return (await metadata.journal.list()).flatMap(({ role, domain, record }) => {
+      const isArriving =
+        role === "destination" && (record.phase === "receiving" || record.phase === "prepared");
+      return isArriving && !isMember(record.source) ? [domain] : [];
+    });
   }
 }

@@ -58,8 +58,8 @@ export interface Copies {
   /** The disks to which writes have to wait, because the file system with the disk's file is full. */
   waitForSpace(): readonly VbdIndex[];
   /**
-   * Makes writes that wait for disk space fail. Received blocks among them stay missing. Only call this just before
-   * `close`.
+   * Makes requests fail that wait for disk space, or for missing blocks. Received blocks among them stay missing. Only
+   * call this just before `close`.
    */
   stopWaiting(): void;
   /** Disconnects the VM from its disks; the data stays. Idempotent. */

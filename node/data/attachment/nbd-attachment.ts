@@ -432,6 +432,7 @@ export class NbdAttachment implements Attachment {
 
   stopWaiting(): void {
     for (const waiting of this.#waiting) waiting.refuseWaiting();
+    for (const { missing } of this.#stacks) missing?.refuseWaiting();
   }
 
   waitedFor(): readonly { vbd: VbdIndex; runs: readonly BlockRun[] }[] {
@@ -448,7 +449,7 @@ export class NbdAttachment implements Attachment {
   async #close(): Promise<void> {
     // Fail the requests that still wait for disk space or for `unfence`. An export can only be closed when its last
     // request is answered.
-    this.stopWaiting();
+    for (const waiting of this.#waiting) waiting.refuseWaiting();
     for (const { tracked } of this.#stacks) tracked.refuseHeld();
     // Without the handover, no missing block arrives. After it, the guest runs and must get no error.
     if (this.#isStaged) for (const { missing } of this.#stacks) missing?.refuseWaiting();

@@ -29,6 +29,8 @@ export type Job = Subject & {
 export class Jobs {
   /** Returns the id of the VM's migration. `Migrations` lists those itself, because they outlast a restart. */
   migrationOf: (domain: string) => string | undefined = () => undefined;
+  /** Forgets the VM's ended migrations whose other host is no member any more. Returns a member that one waits for. */
+  forgetEnded: (domain: string) => Promise<string | undefined> = async () => undefined;
   /** Ends all readers of the VM's recovery points. `KeptPoints` tracks them itself, under the `points` lock. */
   endPins: (domain: string, reason: string) => Promise<void> = async () => undefined;
   /** Returns the VMs whose recovery points are being read, except by a check. */
@@ -121,14 +123,16 @@ export class Jobs {
    * `patienceMs` for that, because `migrate` returns before those last messages.
    */
   async refuseUnsettled({ id, name = id }: Subject, patienceMs = SETTLING_MS): Promise<void> {
+    const waitsFor = await this.forgetEnded(id);
     for (const endMs = performance.now() + patienceMs; ; await pause(SETTLING_POLL_MS)) {
       const entry = (await this.#deps.metadata.journal.list()).find(
         ({ domain, role, record }) =>
           domain === id && !(role === "destination" && record.phase === "aborted"),
       );
       if (entry === undefined) return;
-      if (this.isMoving(id) || performance.now() >= endMs)
-        throw new NodeError("MIGRATION_BUSY", { domain: name, migration: entry.record.migration });
+      this.refuseMoving({ id, name });
+      const facts = { domain: name, migration: entry.record.migration, ...(waitsFor && { waitsFor }) };
+      if (performance.now() >= endMs) throw new NodeError("MIGRATION_BUSY", facts);
     }
   }
 

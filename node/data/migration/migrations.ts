@@ -8,6 +8,7 @@ import { messageOf, toError } from "../../../protocol/errors.ts";
 import { layersOf, withoutFileLayers } from "../../../protocol/layers.ts";
 import { MEMORY_PROTOCOL, MIGRATION_PROTOCOL } from "../../../protocol/limits.ts";
 import * as source from "../../../protocol/source.ts";
+import type { JournalEntry } from "../../../storage/metadata/journal-records.ts";
 import type { DomainRecord, WaitingRecord } from "../../../storage/metadata/records.ts";
 import type { BandwidthRule, HopReport, MigrateOptions, MigrationSummary } from "../../contract/api.ts";
 import { NodeError } from "../../errors/errors.ts";
@@ -48,6 +49,7 @@ export type MigrationsDeps = CopiesDeps &
     limits: { atOnceMax: number };
     points: IncomingDeps["points"];
     checkArrival: IncomingDeps["checkArrival"];
+    isMember(host: string): Promise<boolean>;
     freezer: Pick<Freezer, "isThawedSoon">;
   };
 
@@ -77,6 +79,7 @@ export class Migrations {
     this.#deps = deps;
     deps.domains.jobs.migrationOf = (domain) =>
       this.outgoing(domain)?.context.migration ?? this.#incoming.idOf(domain);
+    deps.domains.jobs.forgetEnded = (domain) => this.#forgetEnded(domain);
     this.#restarting = new Restarting(deps);
     this.#incoming = new IncomingMigrations({
       ...deps,
@@ -232,6 +235,26 @@ export class Migrations {
       this.#left(migration);
     }
     await this.#incoming.forsake(domain);
+  }
+
+  /** See `Jobs.forgetEnded`. Such a host can never confirm the end, so its record would stay in the journal for ever. */
+  async #forgetEnded(domain: string): Promise<string | undefined> {
+    const { metadata, isMember, nameOf } = this.#deps;
+    let waitsFor: string | undefined;
+    for (const entry of await metadata.journal.list()) {
+      const peer = entry.domain === domain ? peerOfEnded(entry) : undefined;
+      if (peer === undefined) continue;
+      if (await isMember(peer)) waitsFor = await nameOf(peer);
+      else await this.#forget(domain, entry.record.migration);
+    }
+    return waitsFor;
+  }
+
+  async #forget(domain: string, migration: string): Promise<void> {
+    const outgoing = this.#allOutgoing(domain).find(({ context }) => context.migration === migration);
+    await outgoing?.stop();
+    if (outgoing !== undefined) this.#left(outgoing);
+    await this.#deps.metadata.journal.remove(migration);
   }
 
   /** Continues the VM's migrations from the journal, except those that are running already. */
@@ -530,4 +553,10 @@ async function noteFailure(
       reason: messageOf(cause),
     });
   });
+}
+
+/** Returns the other host of a migration that has ended here, and is only kept until that host confirms the end. */
+function peerOfEnded({ role, record }: JournalEntry): string | undefined {
+  if (role === "destination") return record.phase === "synchronised" ? record.source : undefined;
+  return record.phase === "aborted" || record.phase === "completed" ? record.destination : undefined;
 }

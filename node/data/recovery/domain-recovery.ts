@@ -11,6 +11,7 @@ import { adoptionOf, type Decision, decide, isAbout, type Testimony } from "../.
 import { unpacked } from "../../../protocol/travelling-state.ts";
 import { unsavedWarning } from "../../../protocol/unsaved-disks.ts";
 import { presentPoint } from "../../../storage/metadata/point-repository.ts";
+import { postCopyOf } from "../../../storage/metadata/post-copies.ts";
 import type { DomainRecord, HistoryRecord } from "../../../storage/metadata/records.ts";
 import { NodeError } from "../../errors/errors.ts";
 import type { AdoptionWord, Deed, Heard } from "../../ipc/data-side.ts";
@@ -147,7 +148,8 @@ export class DomainRecovery {
     const { metadata, domains, migrations, self, log } = this.#deps;
     return this.#deps.domains.jobs.run({ id }, "recovery", async () => {
       const known = await metadata.domains.get(id);
-      if (known === undefined || known.owner === self || known.state === "gone") return;
+      if (known === undefined) return this.#endFirstVisit(id);
+      if (known.owner === self || known.state === "gone") return;
       const record: DomainRecord = { ...known, state: "gone" };
       const hypervisor = domains.hypervisor(known.hypervisor);
       await migrations.forsake(id);
@@ -166,6 +168,48 @@ export class DomainRecovery {
       log.warn("a backup was restored in place of a lost VM; its replica here stays as it is", {
         domain: id,
       });
+    });
+  }
+
+  /** Ends the paused guest of a migration that has brought no handover. The data stays, as after any failed one. */
+  async #endFirstVisit(id: string): Promise<void> {
+    const { migrations } = this.#deps;
+    const { incoming } = await this.testify(id);
+    if (incoming === undefined) return;
+    await migrations.takeUp(id);
+    await migrations.rollBack(incoming.migration, "a backup was restored in place of the VM");
+  }
+
+  abandonPostCopy(id: string): Promise<readonly string[]> {
+    const { metadata, domains, migrations, log } = this.#deps;
+    return domains.jobs.run({ id }, "recovery", async () => {
+      const known = await domains.mine(id);
+      if ((await postCopyOf(metadata, known)) === undefined) return [];
+      const hypervisor = domains.hypervisor(known.hypervisor);
+      try {
+        await hypervisor.manager?.resting.leaves(domains.vbds.spec(known, await domains.vbds.vbdsOf(known)));
+        // This fails the reads that wait for missing blocks. A hypervisor may not end its guest before that.
+        await migrations.forsake(id);
+        await hypervisor.destroy(id);
+        await domains.vbds.close(id);
+        const { guestGeneration: _guestGeneration, ...rest } = known;
+        const record: DomainRecord = { ...rest, state: "stopped" };
+        // The VM's disks get new paths without files, so nothing boots from the incomplete ones or replicates them.
+        const files = await setAside(this.#deps, known, {
+          domain: record,
+          history: (files) =>
+            this.#history(record, { from: known.owner, outcome: "abandoned", figures: { files } }),
+        });
+        log.error("a VM was given up in post-copy, and its incomplete disks are kept aside", {
+          domain: id,
+          files,
+        });
+        return files;
+      } finally {
+        // After a failure, the journal still has the migration.
+        await migrations.takeUp(id);
+        this.#deps.changed(id);
+      }
     });
   }
 

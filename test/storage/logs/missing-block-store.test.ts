@@ -134,6 +134,12 @@ describe("when a guest reads from a vbd with missing blocks", () => {
     await store.close();
     await Promise.all(failures);
   });
+
+  it("after `refuseWaiting`, a later read of a missing block fails too, so that none delays the close", async () => {
+    const { store } = await worldOf(innerOf(2, true), [0, 1]);
+    store.refuseWaiting();
+    await expect(unitsOf(store, 0, 2)).rejects.toMatchObject({ code: "STORAGE_PULL_FAILED" });
+  });
 });
 
 describe("when a guest writes to a vbd with missing blocks", () => {

@@ -10,7 +10,6 @@ import { BlockBitmap } from "../../../../protocol/block-bitmap.ts";
 import { assert, messageOf } from "../../../../protocol/errors.ts";
 import { diskLayersOf, layerName } from "../../../../protocol/layers.ts";
 import type { DomainDescription } from "../../../../protocol/messages.ts";
-import { isOffState, unpacked } from "../../../../protocol/travelling-state.ts";
 import { blockCountOf } from "../../../../protocol/units.ts";
 import { readLayout } from "../../../../storage/blocks/qcow2-layout.ts";
 import { currentBootId } from "../../../../storage/files/boot-id.ts";
@@ -19,6 +18,7 @@ import { type HeldFile, usedPath } from "../../../../storage/files/held-file.ts"
 import { isMissing, isPresent } from "../../../../storage/files/missing.ts";
 import { DirtyLog } from "../../../../storage/logs/dirty-log.ts";
 import { OpenUndoLogs } from "../../../../storage/logs/open-undo-logs.ts";
+import { postCopyOf } from "../../../../storage/metadata/post-copies.ts";
 import type { DomainRecord, VbdRecord } from "../../../../storage/metadata/records.ts";
 import type { ExportRegistry } from "../../../../storage/nbd/export-registry.ts";
 import { makeDomainFolder } from "../../../config/host-paths.ts";
@@ -106,16 +106,10 @@ export class HostVbds {
 
   /**
    * Returns the id of the migration that has brought the VM here, while its disks may lack blocks. Only that migration's
-   * attachment knows which ones. Asks the journal, because after a restart the migration may not have gone on yet.
+   * attachment knows which ones.
    */
-  async postCopyOf({ id, generation }: DomainRecord): Promise<string | undefined> {
-    for (const { role, domain, record } of await this.#deps.metadata.journal.list()) {
-      if (role !== "destination" || domain !== id || record.phase !== "owner") continue;
-      // A VM that moves while it is off has all its blocks before the handover.
-      const hasPostCopy = !isOffState(unpacked(record.domain).state);
-      if (hasPostCopy && record.generation + 1 === generation) return record.migration;
-    }
-    return undefined;
+  async postCopyOf(record: DomainRecord): Promise<string | undefined> {
+    return (await postCopyOf(this.#deps.metadata, record))?.migration;
   }
 
   /** Throws MIGRATION_BUSY if the VM's disks may lack blocks, and its migration has not opened them yet. */

@@ -62,6 +62,7 @@ beforeEach(async () => {
         return { did: "adopted" };
       },
       retire: async () => {},
+      abandonPostCopy: async () => [],
       carryOut: async () => ({ isStale: true }) as const,
       carryOutAlone: async () => {
         did.push("booted");
@@ -94,6 +95,7 @@ beforeEach(async () => {
     } as unknown as CustodyKeeper,
     data: () => data,
     isMember: () => true,
+    removedIn: () => 0,
     members: () => [],
     isTwice: () => false,
     isExcluded: () => false,

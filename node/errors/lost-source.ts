@@ -1,0 +1,22 @@
+/** The way out for a VM whose source has gone silent in post-copy. Several commands print it. */
+
+import { toType } from "../../protocol/command-text.ts";
+
+/** Names of the VM, of the host that runs it, and of the source. */
+export type LostSource = { name: string; hostName: string; source: string; isMember: boolean };
+
+export function lostSourceText({ name, source, isMember }: LostSource): string {
+  const state = isMember ? "does not answer" : "is no member any more";
+  return `${name} still lacks blocks that only ${source} has, and ${source} ${state}; the guest hangs when it reads one`;
+}
+
+export function lostSourceRemedy({ name, hostName, source, isMember }: LostSource): string {
+  const purge = toType`sojourn destroy ${name} --purge --only-copy`;
+  const giveUp = `${purge} on ${hostName} gives the VM up, and keeps its incomplete disks aside`;
+  const adopt = toType`sojourn recover ${name} --adopt --reason TEXT`;
+  const restore = toType`sojourn restore ${name} --from FOLDER`;
+  const next = `Then type ${adopt} on a host with a replica, or ${restore}`;
+  if (!isMember) return `${giveUp}. ${next}`;
+  const revoke = toType`sojourn revoke ${source} --force`;
+  return `bring ${source} up. If it is lost for good, type ${revoke}; after that, ${giveUp}. ${next}`;
+}

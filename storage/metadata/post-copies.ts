@@ -1,0 +1,31 @@
+/** Finds the VMs that were handed over to this host, and whose disks may still lack blocks that only the source has. */
+
+import { isOffState, unpacked } from "../../protocol/travelling-state.ts";
+import type { Metadata } from "./metadata.ts";
+
+/** `generation`: the VM's generation on this host. */
+export type PostCopy = {
+  migration: string;
+  domain: string;
+  name: string;
+  generation: number;
+  source: string;
+};
+
+/** Asks the journal, because after a restart a migration may not have gone on yet. */
+export async function postCopies({ journal }: Pick<Metadata, "journal">): Promise<PostCopy[]> {
+  return (await journal.list()).flatMap(({ role, domain, record }) => {
+    if (role !== "destination" || record.phase !== "owner") return [];
+    // A VM that moves while it is off has all its blocks before the handover.
+    if (isOffState(unpacked(record.domain).state)) return [];
+    const { migration, source, generation } = record;
+    return [{ migration, domain, name: record.domain.name, generation: generation + 1, source }];
+  });
+}
+
+export async function postCopyOf(
+  metadata: Pick<Metadata, "journal">,
+  { id, generation }: { id: string; generation: number },
+): Promise<PostCopy | undefined> {
+  return (await postCopies(metadata)).find((each) => each.domain === id && each.generation === generation);
+}

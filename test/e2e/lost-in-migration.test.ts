@@ -1,0 +1,182 @@
+/** One host of a migration is lost for good. The printed remedies must lead out, whatever step it had reached. */
+
+import { existsSync } from "node:fs";
+import { join } from "node:path";
+import { afterEach, beforeEach, expect, test } from "vitest";
+import type { Purged } from "../../node/contract/api.ts";
+import type { FaultPoint } from "../../node/errors/fault-points.ts";
+import { Cluster, type ClusterHost } from "../../testnet/harness/cluster.ts";
+import { killQuietly, processesOf } from "../../testnet/harness/processes.ts";
+import { until } from "../../testnet/harness/waiting.ts";
+import { FaultLog } from "../../testnet/labs/faults/stage.ts";
+import { createDomain, expectUnharmed, refusal, sojourn, sojournJson } from "./hosts.ts";
+
+const WEB = { domain: "web" };
+const GIVE_UP = ["destroy", "web", "--purge", "--only-copy"];
+const ADOPT = ["recover", "web", "--adopt", "--reason", "alpha burned"];
+
+let cluster: Cluster;
+let alpha: ClusterHost;
+let beta: ClusterHost;
+let gamma: ClusterHost;
+
+beforeEach(async () => {
+  // A block that the guest writes again after it was sent is left for post-copy.
+  const config = { faults: true, migration: { hotSendsMax: 1 } };
+  cluster = await Cluster.start({ names: ["beta", "alpha", "gamma"], config });
+  [alpha, beta, gamma] = [cluster.host("alpha"), cluster.host("beta"), cluster.host("gamma")];
+  await createDomain(alpha, "web");
+});
+afterEach(() => cluster?.stop());
+
+async function untilDead(host: ClusterHost, ...watchers: ClusterHost[]): Promise<void> {
+  for (const watcher of watchers)
+    await until(`${watcher.name} misses ${host.name}`, async () =>
+      (await watcher.call("members", {})).find(
+        ({ hostName, state }) => hostName === host.name && state === "dead",
+      ),
+    );
+}
+
+async function lose(host: ClusterHost): Promise<void> {
+  await host.kill9();
+  for (const pid of processesOf(host.dataDir)) killQuietly(pid);
+  await untilDead(host, ...[alpha, beta, gamma].filter((other) => other !== host));
+}
+
+/** Begins a migration to beta, and waits until alpha stands at `point`. `ended` never rejects. */
+async function standAt(point: FaultPoint): Promise<{ ended: Promise<unknown> }> {
+  const faults = new FaultLog(alpha);
+  await alpha.call("arm-fault", { point, action: "stall:60000" });
+  const ended = alpha.call("migrate", { ...WEB, to: "beta" }).catch(() => undefined);
+  await faults.fired(point);
+  return { ended };
+}
+
+/** Loses alpha at `point` of a migration. The guest writes just before its freeze, so that beta lacks blocks. */
+async function loseSourceAt(point: FaultPoint): Promise<void> {
+  await alpha.call("arm-fault", { point, action: "kill" });
+  const { ended } = await standAt("source-memory-copy");
+  const writes = async (): Promise<number> => (await alpha.call("show", WEB)).guest!.writes as number;
+  const before = await writes();
+  await until("the guest writes", async () => (await writes()) > before + 60);
+  await alpha.call("arm-fault", { point: "source-memory-copy", action: "release" });
+  await ended;
+  await lose(alpha);
+}
+
+/** Lets the guest on beta read all its blocks, and waits until it hangs at a missing one. */
+async function readMissingBlocks(): Promise<void> {
+  void beta.call("verify", WEB).catch(() => undefined);
+  let last: unknown;
+  const hangs = async (): Promise<boolean> => {
+    const { requests, reads } = (await beta.call("show", WEB)).guest as {
+      requests: { issued: number };
+      reads: number;
+    };
+    const [earlier, now] = [last, (last = reads)];
+    return requests.issued > 0 && earlier === now;
+  };
+  await until("the guest waits for a block", hangs, { everyMs: 500 });
+}
+
+async function replicateToGamma(...options: string[]): Promise<void> {
+  await sojournJson(alpha, "protect", "web", "--on", "gamma", "--every", "1h", ...options);
+  await until("a point on gamma", async () => (await alpha.call("points", WEB))[0]?.point);
+}
+
+async function backUp(): Promise<string[]> {
+  const folder = join(cluster.folder, "backup");
+  expect(await sojourn(alpha, "backup", "web", "--to", folder)).toMatchObject({ code: 0 });
+  return ["restore", "web", "--from", folder, "--yes"];
+}
+
+async function revoke(host: ClusterHost, ...words: string[]): Promise<void> {
+  expect(await sojourn(host, "revoke", ...words)).toMatchObject({ code: 0 });
+}
+
+test("a VM whose source is lost in post-copy is reported, given up, and adopted from its replica", async () => {
+  await replicateToGamma("--failover");
+  await loseSourceAt("source-postcopy");
+  await readMissingBlocks();
+  const lacks = "web still lacks blocks that only alpha has";
+  for (const host of [beta, gamma]) {
+    await expect
+      .poll(() => sojourn(host, "status"))
+      .toMatchObject({ code: 1, stdout: expect.stringContaining(`! ${lacks}`) });
+    expect(await sojourn(host, "revoke", "alpha")).toMatchObject({
+      code: 2,
+      stderr: expect.stringContaining(lacks),
+    });
+  }
+  expect(await sojourn(beta, "recover", "web")).toMatchObject({
+    code: 4,
+    stdout: expect.stringMatching(
+      /`sojourn revoke alpha --force`.*`sojourn destroy web --purge --only-copy` on beta/,
+    ),
+  });
+  // A source that is only silent may come back.
+  await refusal(beta, GIVE_UP, "MIGRATION_BUSY");
+
+  await revoke(beta, "alpha", "--force");
+  await refusal(beta, ["destroy", "web", "--purge"], "PURGE_REFUSED");
+  const guest = (await beta.call("show", WEB)).guest!.pid;
+  const { left } = await sojournJson<Purged>(beta, ...GIVE_UP);
+  expect(left).toEqual([expect.stringContaining("root.raw.aside-2-")]);
+  expect([left[0]!, `/proc/${guest}/exe`].map(existsSync)).toEqual([true, false]);
+
+  await until(
+    "gamma knows that no host has web",
+    async () => (await gamma.call("show", WEB)).state !== "running",
+  );
+  await sojournJson(gamma, ...ADOPT);
+  await expectUnharmed(gamma, "web");
+  await expect.poll(() => beta.call("list", {})).toMatchObject([{ hostName: "gamma", state: "running" }]);
+  await gamma.call("migrate", { ...WEB, to: "beta" });
+  await expectUnharmed(beta, "web");
+}, 240_000);
+
+test("a host that waits for missing blocks gives its VM up when another host has adopted it", async () => {
+  await replicateToGamma();
+  await loseSourceAt("source-postcopy");
+  await readMissingBlocks();
+  const guest = (await beta.call("show", WEB)).guest!.pid;
+  await beta.kill9();
+  await untilDead(beta, gamma);
+  await sojournJson(gamma, ...ADOPT);
+  await beta.start();
+  await until("the old guest has ended", () => !existsSync(`/proc/${guest}/exe`));
+  await expect.poll(() => beta.call("list", {})).toMatchObject([{ hostName: "gamma", state: "running" }]);
+}, 240_000);
+
+test("a restore ends the paused guest that waits for the handover from a lost source", async () => {
+  const restore = await backUp();
+  await loseSourceAt("source-before-handover-persist");
+  const guests = () => processesOf(beta.dataDir).length;
+  const before = guests();
+  await revoke(gamma, "alpha", "--force");
+  await sojournJson(gamma, ...restore);
+  await until("the paused guest has ended", () => guests() < before);
+  await expect.poll(async () => (await sojourn(beta, "purge")).stdout).toContain("root.raw");
+}, 240_000);
+
+test("a VM can be changed and removed if its lost source has not confirmed the end of a migration", async () => {
+  await loseSourceAt("source-completed");
+  await revoke(beta, "alpha");
+  await sojournJson(beta, "destroy", "web");
+  await sojournJson(beta, ...GIVE_UP);
+}, 240_000);
+
+test("a VM can be changed if the lost destination of a cancelled migration is revoked", async () => {
+  const { ended } = await standAt("source-precopy");
+  await lose(beta);
+  await alpha.call("arm-fault", { point: "source-precopy", action: "release" });
+  await sojournJson(alpha, "cancel", "web");
+  await ended;
+  const rename = ["set", "web", "--name", "shop"];
+  expect((await refusal(alpha, rename, "MIGRATION_BUSY")).remedy).toContain("`sojourn revoke beta`");
+  await revoke(alpha, "beta");
+  await sojournJson(alpha, ...rename);
+  await alpha.call("migrate", { domain: "shop", to: "gamma" });
+  await expectUnharmed(gamma, "shop");
+}, 240_000);
