@@ -62,6 +62,7 @@ export const CLI_MAY_IMPORT = [
   "node/contract/network-words.ts",
   "node/contract/network-dependence.ts",
   "node/contract/replication-notes.ts",
+  "node/contract/start-words.ts",
   "node/contract/way-back.ts",
   "protocol/labels.ts",
   "node/config/service-folder.ts",

@@ -2,12 +2,18 @@
 
 import { toType } from "../../protocol/command-text.ts";
 
-/** Names of the VM, of the host that runs it, and of the source. */
+/** Names of the VM, of the host that runs it, and of the source. `isMember` is false if either host was revoked. */
 export type LostSource = { name: string; hostName: string; source: string; isMember: boolean };
 
 export function lostSourceText({ name, source, isMember }: LostSource): string {
-  const state = isMember ? "does not answer" : "is no member any more";
-  return `${name} still lacks blocks that only ${source} has, and ${source} ${state}; the guest hangs when it reads one`;
+  const state = isMember ? "does not answer" : "is no longer in one cluster with its host";
+  return `${name} is in post-copy from ${source}, which ${state}; the guest hangs when it reads a block that has not arrived`;
+}
+
+/** The remedy for those who do not know whether blocks are missing. If none is, the VM must not be given up. */
+export function lostSourceHint({ name, hostName, source, isMember }: LostSource): string {
+  const ask = `${toType`sojourn recover ${name}`} on ${hostName} says what to do`;
+  return isMember ? `bring ${source} up. If it is lost for good, ${ask}` : ask;
 }
 
 export function lostSourceRemedy({ name, hostName, source, isMember }: LostSource): string {

@@ -7,10 +7,13 @@ import { HistoryRecord } from "./records.ts";
 /** At most this many records are kept per VM. This is about a year of migrations, and takes some 100 KiB. */
 export const HISTORY_PER_DOMAIN_MAX = 256;
 
-/** A file or device that this host set aside when another host took its VM over. */
-export type FencedDisk = { domain: string; path: string; generation: number };
+/** The outcomes that set disks aside: another host took the VM over, or it was given up in post-copy. */
+export const ASIDE_OUTCOMES: readonly string[] = ["fenced", "abandoned"];
 
-/** The `figures` of a record with the outcome `fenced`. `purged`: those of `files` that `sojourn purge` has handled. */
+/** A file or device that this host set aside. `isIncomplete`: it lacks blocks that never arrived. */
+export type FencedDisk = { domain: string; path: string; generation: number; isIncomplete?: true };
+
+/** The `figures` of a record with one of `ASIDE_OUTCOMES`. `purged`: those of `files` that `sojourn purge` has handled. */
 type FencedFigures = { files?: string[]; purged?: string[]; point?: string };
 
 export class HistoryRepository extends Repository<HistoryRecord> {
@@ -47,7 +50,12 @@ export class HistoryRepository extends Repository<HistoryRecord> {
   /** Returns the disks that were set aside and not purged, of one VM or of all. */
   async fencedDisks(domain?: string): Promise<FencedDisk[]> {
     return (await this.#fenced(domain)).flatMap(({ record }) =>
-      unpurgedOf(record).map((path) => ({ domain: record.domain, path, generation: record.generation })),
+      unpurgedOf(record).map((path) => ({
+        domain: record.domain,
+        path,
+        generation: record.generation,
+        ...(record.outcome === "abandoned" && { isIncomplete: true as const }),
+      })),
     );
   }
 
@@ -67,7 +75,10 @@ export class HistoryRepository extends Repository<HistoryRecord> {
   async #fenced(domain?: string): Promise<{ key: string; record: HistoryRecord }[]> {
     const prefix = domain === undefined ? prefixOf("history") : prefixOf("history", domain);
     return (await this.store.entries({ prefix }))
-      .filter(({ value }) => Buffer.from(value).includes('"outcome":"fenced"'))
+      .filter(({ value }) => {
+        const bytes = Buffer.from(value);
+        return ASIDE_OUTCOMES.some((outcome) => bytes.includes(`"outcome":"${outcome}"`));
+      })
       .flatMap(({ key, value }) => {
         try {
           return [{ key, record: this.records.decode(key, value) }];

@@ -8,6 +8,7 @@ import { join, relative, sep } from "node:path";
 import { z } from "zod";
 import type { KeyValueStore, WriteOperation } from "./key-value-store.ts";
 import { type Keyspace, partsOf, prefixOf } from "./keyspaces.ts";
+import { ASIDE_OUTCOMES } from "./migration-history.ts";
 import { invalidRecordOf, RecordSpace } from "./record-space.ts";
 import { HistoryRecord, PlaceRecord, ReplicaRecord, VbdRecord } from "./records.ts";
 
@@ -90,7 +91,7 @@ const KeptFiles = z.looseObject({ files: z.array(z.string()) });
 async function movedHistory(store: KeyValueStore, move: Move): Promise<WriteOperation[]> {
   const space = new RecordSpace(store, "history", HistoryRecord);
   return (await readable(store, "history", HistoryRecord)).flatMap(({ parts, record }) => {
-    if (record.outcome !== "fenced") return [];
+    if (!ASIDE_OUTCOMES.includes(record.outcome)) return [];
     const figures = KeptFiles.parse(JSON.parse(record.figures));
     const files = figures.files.map((path) => movedPath(path, move));
     return [space.put(parts, { ...record, figures: JSON.stringify({ ...figures, files }) })];

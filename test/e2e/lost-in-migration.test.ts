@@ -99,7 +99,7 @@ test("a VM whose source is lost in post-copy is reported, given up, and adopted 
   await replicateToGamma("--failover");
   await loseSourceAt("source-postcopy");
   await readMissingBlocks();
-  const lacks = "web still lacks blocks that only alpha has";
+  const lacks = "web is in post-copy from alpha";
   for (const host of [beta, gamma]) {
     await expect
       .poll(() => sojourn(host, "status"))
@@ -133,6 +133,11 @@ test("a VM whose source is lost in post-copy is reported, given up, and adopted 
   await expectUnharmed(gamma, "web");
   await expect.poll(() => beta.call("list", {})).toMatchObject([{ hostName: "gamma", state: "running" }]);
   await gamma.call("migrate", { ...WEB, to: "beta" });
+  await expectUnharmed(beta, "web");
+
+  expect((await sojourn(beta, "purge")).stdout).toContain("given up in post-copy");
+  await beta.call("remove-left-over", WEB);
+  expect(existsSync(left[0]!)).toBe(false);
   await expectUnharmed(beta, "web");
 }, 240_000);
 

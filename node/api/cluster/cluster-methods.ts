@@ -148,7 +148,7 @@ async function refuseSources(deps: ApiDeps, health: ClusterHealth, hosts: readon
   );
   const [vm, source] = own ? [own.name, hostNameOf(deps, own.source)] : [told?.domain, told?.host];
   if (vm === undefined) return;
-  const reason = `${vm} still lacks blocks that only ${source} has, and would never get them: let its migration finish. If ${source} is lost for good, add --force`;
+  const reason = `${vm} is in post-copy from ${source}, and would never get the blocks that it lacks: let its migration finish. If ${source} is lost for good, add --force`;
   throw new NodeError("USAGE", { reason });
 }
 

@@ -6,7 +6,7 @@
 
 import { toType } from "../../../protocol/command-text.ts";
 import { isOffState } from "../../../protocol/travelling-state.ts";
-import { isPresent } from "../../../storage/files/missing.ts";
+import { presentAmong } from "../../../storage/files/hanging-disks.ts";
 import type { Metadata } from "../../../storage/metadata/metadata.ts";
 import { postCopyOf } from "../../../storage/metadata/post-copies.ts";
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
@@ -54,10 +54,10 @@ export async function purge(
   if (record.owner === self && (isOffState(record.state) || isIncomplete)) await deps.failover.end(id);
   const aside = isIncomplete ? await deps.data().recovery.abandonPostCopy(id) : [];
   const left = await deps.data().domains.purge(id);
-  return { domain: id, name, left: [...new Set([...aside.filter(isPresent), ...left])], replicas };
+  return { domain: id, name, left: [...new Set([...(await presentAmong(aside)), ...left])], replicas };
 }
 
-/** Whether the VM lacks blocks that can never arrive, because the source of its migration is no member any more. */
+/** Whether the VM's missing blocks can never arrive, because its source and this host are no longer in one cluster. */
 async function hasLostSource({ metadata, membership }: PurgeDeps, record: DomainRecord): Promise<boolean> {
   const source = (await postCopyOf(metadata, record))?.source;
   return source !== undefined && !membership.isMember(source);

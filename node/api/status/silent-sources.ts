@@ -1,8 +1,8 @@
-/** Reports the VMs of this host that wait in post-copy for a source which is silent, or is no member any more. */
+/** Reports the VMs of this host that wait in post-copy for a source which is silent, or is cut off by a revocation. */
 
 import { postCopies } from "../../../storage/metadata/post-copies.ts";
 import type { MemberRow, Want } from "../../contract/api.ts";
-import { lostSourceRemedy, lostSourceText } from "../../errors/lost-source.ts";
+import { lostSourceHint, lostSourceText } from "../../errors/lost-source.ts";
 import type { ApiDeps } from "../deps.ts";
 import { lostAmong } from "../failover/lost-hosts.ts";
 
@@ -14,7 +14,7 @@ export async function silentSources(
   return (await postCopies(metadata)).flatMap(({ name, source }): Want[] => {
     const facts = { name, hostName, source: peers.nameOf(source), isMember: peers.isMember(source) };
     if (facts.isMember && !lost.has(source)) return [];
-    const [says, remedy] = [lostSourceText(facts), lostSourceRemedy(facts)];
+    const [says, remedy] = [lostSourceText(facts), lostSourceHint(facts)];
     return [{ code: "SOURCE_SILENT", isUrgent: true, domain: name, host: facts.source, says, remedy }];
   });
 }

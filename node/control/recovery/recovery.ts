@@ -306,7 +306,8 @@ export class Recovery {
     const outcome = outcomeOf({ ...turns, name, newer }, this.#deps);
     const older = await olderStateOf(this.#deps, id);
     if (older !== undefined) found.push(describeStates(older, this.#deps.nameOf));
-    const lacks = turns.isPeerSilent ? await this.#lostSourceWarning(id) : undefined;
+    const mayLack = turns.isPeerSilent && turns.mine.incoming?.missingBlocks !== 0;
+    const lacks = mayLack ? await this.#lostSourceWarning(id) : undefined;
     const advice = [outcome.advice, warning, lacks].filter((part) => part !== undefined).join(". ");
     // `wait` tells the user that all is not well, as for any migration whose other end is silent.
     const decided = lacks !== undefined && decision.do === "nothing" ? "wait" : decision.do;

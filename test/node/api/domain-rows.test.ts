@@ -36,7 +36,7 @@ async function stage(published: object = {}, status = "alive") {
     hostName: "alpha",
     metadata,
     migrations,
-    peers: { nameOf: (host: string) => host },
+    peers: { nameOf: (host: string) => host, isMember: () => true },
     placements: {
       views: () => claims,
       view: (id: string) => claims.find(({ claim }) => claim.domain === id),

@@ -33,7 +33,10 @@ async function alphaWith(free: Record<string, number>, copies: string[] = []): P
     networks: { all: () => [] },
     membership: { active: () => hosts, view: (host: string) => ({ freeBytes: 100 - hosts.indexOf(host) }) },
     data: () => ({
-      replication: { protect: async (_: string, { host }: { host: string }) => void copies.push(host) },
+      replication: {
+        protect: async (_: string, { host }: { host: string }) => void copies.push(host),
+        failoverBegun: async () => {},
+      },
       status: { reportAll: async () => [{ hypervisorState: "running", lacking: [] }] },
     }),
     failover: {

@@ -1,6 +1,6 @@
 /**
- * Lists and deletes the disks that this host set aside when another host took their VM over (`recovery/aside.ts`).
- * The VM's history names them, also after `destroy --purge`.
+ * Lists and deletes the disks that this host set aside when another host took their VM over, or when it was given up in
+ * post-copy (`recovery/aside.ts`). The VM's history names them, also after `destroy --purge`.
  */
 
 import { statSync } from "node:fs";

@@ -52,8 +52,11 @@ export async function leftOverOf(deps: LeftOverDeps): Promise<LeftOver[]> {
       (await metadata.replicas.get(domain, self)) ?? {};
     found.push({ domain, path, isOwn, generation: 0, reason });
   }
-  for (const { domain, path, isOwn, generation } of await fencedDisks(deps)) {
-    const reason = "set aside when another host took the VM over; it may have writes that the VM lacks";
+  for (const { domain, path, isOwn, generation, isIncomplete } of await fencedDisks(deps)) {
+    const why = isIncomplete
+      ? "the VM was given up in post-copy; it may lack blocks, and"
+      : "another host took the VM over; it";
+    const reason = `set aside when ${why} may have writes that the VM lacks`;
     if (!arriving.has(domain)) found.push({ domain, path, isOwn, generation, reason });
   }
   for (const { id: domain, owner } of await metadata.domains.list()) {
