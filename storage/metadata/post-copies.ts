@@ -1,4 +1,4 @@
-/** Finds the VMs that were handed over to this host, and whose disks may still lack blocks that only the source has. */
+/** Finds the VMs that are migrating to this host, and whose disks may still lack blocks that only the source has. */
 
 import { isOffState, unpacked } from "../../protocol/travelling-state.ts";
 import type { Metadata } from "./metadata.ts";
@@ -12,7 +12,18 @@ export type PostCopy = {
   source: string;
 };
 
-/** Asks the journal, because after a restart a migration may not have gone on yet. */
+/** Returns the VMs that have not been handed over yet. On a first visit they have no record. */
+export async function arrivals({
+  journal,
+}: Pick<Metadata, "journal">): Promise<{ domain: string; source: string }[]> {
+  return (await journal.list()).flatMap(({ role, domain, record }) =>
+    role === "destination" && (record.phase === "receiving" || record.phase === "prepared")
+      ? [{ domain, source: record.source }]
+      : [],
+  );
+}
+
+/** Returns the VMs that were handed over. Asks the journal, because after a restart a migration may not have gone on yet. */
 export async function postCopies({ journal }: Pick<Metadata, "journal">): Promise<PostCopy[]> {
   return (await journal.list()).flatMap(({ role, domain, record }) => {
     if (role !== "destination" || record.phase !== "owner") return [];

@@ -165,6 +165,16 @@ test("a restore ends the paused guest that waits for the handover from a lost so
   await expect.poll(async () => (await sojourn(beta, "purge")).stdout).toContain("root.raw");
 }, 240_000);
 
+test("giving a lost VM up ends the paused guest that waits for its handover", async () => {
+  await loseSourceAt("source-before-handover-persist");
+  const before = processesOf(beta.dataDir).length;
+  await revoke(beta, "alpha", "--force");
+  await refusal(beta, ["destroy", "web", "--purge"], "PURGE_REFUSED");
+  await sojournJson(beta, ...GIVE_UP);
+  await until("the paused guest has ended", () => processesOf(beta.dataDir).length < before);
+  await expect.poll(async () => (await sojourn(beta, "purge")).stdout).toContain("root.raw");
+}, 240_000);
+
 test("a VM can be changed and removed if its lost source has not confirmed the end of a migration", async () => {
   await loseSourceAt("source-completed");
   await revoke(beta, "alpha");

@@ -8,7 +8,7 @@ import { toType } from "../../../protocol/command-text.ts";
 import { isOffState } from "../../../protocol/travelling-state.ts";
 import { presentAmong } from "../../../storage/files/hanging-disks.ts";
 import type { Metadata } from "../../../storage/metadata/metadata.ts";
-import { postCopyOf } from "../../../storage/metadata/post-copies.ts";
+import { arrivals, postCopyOf } from "../../../storage/metadata/post-copies.ts";
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
 import type { Api, Purged, Released } from "../../contract/api.ts";
 import type { Failover } from "../../control/failover/failover.ts";
@@ -33,6 +33,8 @@ export type PurgeDeps = {
   data(): Pick<DataSide, "domains" | "recovery">;
 };
 
+const ANYWAY = "`--only-copy` removes it anyway";
+
 /** Removes the VM, or this host's replica of it. Throws DOMAIN_UNKNOWN, PURGE_REFUSED, DOMAIN_STATE, MIGRATION_BUSY. */
 export async function purge(
   deps: PurgeDeps,
@@ -40,13 +42,11 @@ export async function purge(
 ): Promise<Purged> {
   const { metadata, self } = deps;
   const record = await metadata.domains.find(query);
-  if (record === undefined) return giveUpLost(deps, query);
+  if (record === undefined) return giveUpLost(deps, query, { onlyCopy });
   const { id, name } = record;
   const loss = onlyCopy ? undefined : lossOf(deps, record);
-  if (loss !== undefined) {
-    const remedy = "`--only-copy` removes it anyway";
-    throw new NodeError("PURGE_REFUSED", { domain: name, reason: loss, remedy });
-  }
+  if (loss !== undefined)
+    throw new NodeError("PURGE_REFUSED", { domain: name, reason: loss, remedy: ANYWAY });
   if (record.owner === self) await refuseStray(deps, record);
   const replicas = await replicasOf(deps, record);
   const isIncomplete = await hasLostSource(deps, record);
@@ -63,8 +63,12 @@ async function hasLostSource({ metadata, membership }: PurgeDeps, record: Domain
   return source !== undefined && !membership.isMember(source);
 }
 
-/** Frees the name of a lost VM of which this host has no copy. Deletes nothing. */
-function giveUpLost(deps: PurgeDeps, query: string): Purged {
+/** Frees the name of a lost VM of which this host has no record, and ends its migration to this host. Deletes no file. */
+async function giveUpLost(
+  deps: PurgeDeps,
+  query: string,
+  { onlyCopy }: { onlyCopy: boolean },
+): Promise<Purged> {
   const { placements, membership, recovery, peers, self, dataDir } = deps;
   const claim = placements.find(query)?.claim;
   if (claim === undefined) throw new NodeError("DOMAIN_UNKNOWN", { query });
@@ -75,6 +79,11 @@ function giveUpLost(deps: PurgeDeps, query: string): Purged {
     throw new NodeError("PURGE_REFUSED", { domain: name, ...joinFirst(dataDir) });
   if (host !== self && membership.isMember(host))
     throw new NodeError("PURGE_REFUSED", { domain: name, ...revokeFirst(hostName) });
+  if ((await arrivals(deps.metadata)).some((arrival) => arrival.domain === domain)) {
+    const reason = "it was migrating to this host, and what has arrived may be the last copy";
+    if (!onlyCopy) throw new NodeError("PURGE_REFUSED", { domain: name, reason, remedy: ANYWAY });
+    await deps.data().recovery.retire(domain);
+  }
   placements.giveUp(domain);
   const keepers = claim.replicas.filter(
     (replica) => replica.host !== self && membership.isMember(replica.host),

@@ -4,6 +4,7 @@
  */
 
 import { messageOf } from "../../../protocol/errors.ts";
+import { arrivals } from "../../../storage/metadata/post-copies.ts";
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
 import { Turns } from "../../../storage/turns.ts";
 import type { RecoveryDeps } from "./recovery-deps.ts";
@@ -72,13 +73,9 @@ export class ReplacedCopies {
     await Promise.all(replaced.map((id) => data().recovery.retire(id)));
   }
 
-  /** Returns the VMs that were arriving from a host which is no member any more. On a first visit they have no record. */
+  /** Returns the VMs that were arriving from a host which is no member any more. */
   async #strandedArrivals(): Promise<string[]> {
     const { metadata, isMember } = this.#deps;
-    return (await metadata.journal.list()).flatMap(({ role, domain, record }) => {
-      const isArriving =
-        role === "destination" && (record.phase === "receiving" || record.phase === "prepared");
-      return isArriving && !isMember(record.source) ? [domain] : [];
-    });
+    return (await arrivals(metadata)).filter(({ source }) => !isMember(source)).map(({ domain }) => domain);
   }
 }

@@ -5,12 +5,13 @@ import { accessSync, constants, existsSync, realpathSync, statSync } from "node:
 import { dirname, join } from "node:path";
 import { toType } from "../../../protocol/command-text.ts";
 import { baseNameOf, layerName, useOf } from "../../../protocol/layers.ts";
-import { successorId } from "../../../protocol/lineage.ts";
+import { isSameLineage, successorId } from "../../../protocol/lineage.ts";
 import { nameOfPoint } from "../../../protocol/points/messages.ts";
 import { qcow2Names } from "../../../protocol/qcow2-names.ts";
 import { isOffState } from "../../../protocol/travelling-state.ts";
 import { unsavedDisks, unsavedWarning, withUnsavedDisks } from "../../../protocol/unsaved-disks.ts";
 import { sizeOfPath } from "../../../storage/files/path-size.ts";
+import { arrivals } from "../../../storage/metadata/post-copies.ts";
 import type { DomainRecord, VbdRecord } from "../../../storage/metadata/records.ts";
 import { NodeError } from "../../errors/errors.ts";
 import type { RestoredState, RestorePlan, RestoreTarget } from "../../ipc/restore-side.ts";
@@ -180,12 +181,18 @@ async function planNew(
     createdAt: clock.wallMs(),
   };
   const other = await resting?.namesakeOf(config);
-  if (other !== undefined)
+  if (other !== undefined) {
+    const isArriving = (await arrivals(metadata)).some(({ domain }) => isSameLineage(domain, state.domain));
+    // libvirt has no definition of a guest that waits for a handover.
+    const remove = isArriving
+      ? `it waits for a migration's handover. Unless ${toType`sojourn recover ${other}`} can run it, type ${toType`virsh destroy ${other}`}`
+      : `if that VM is not needed, type ${toType`virsh undefine ${other} --nvram`}`;
     refuse(
       name,
       `${hypervisor} on this host already has a VM ${other} with its name or UUID`,
-      `if that VM is not needed, type ${toType`virsh undefine ${other} --nvram`}, and run this again; or add ${toType`--as ${`${name}-restored`}`}`,
+      `${remove}, and run this again; or add ${toType`--as ${`${name}-restored`}`}`,
     );
+  }
   if (original !== undefined) refuseOtherDisks(original, state);
   const disks = state.vbds.map((vbd, index) => newDisk(deps, { record, stamp }, { ...vbd, index }));
   return { record, before: undefined, keepsSettings: false, disks, stamp, config, losses: [], notes };

@@ -1,0 +1,121 @@
+/** The source of a libvirt VM's migration is lost for good. The printed remedies must lead out. */
+
+import { writeFile } from "node:fs/promises";
+import { join } from "node:path";
+import { afterEach, beforeEach, describe, expect, test } from "vitest";
+import type { FaultPoint } from "../../node/errors/fault-points.ts";
+import { Cluster, type ClusterHost } from "../../testnet/harness/cluster.ts";
+import { commandLine } from "../../testnet/harness/executable.ts";
+import { killProcessesWithin } from "../../testnet/harness/processes.ts";
+import { until } from "../../testnet/harness/waiting.ts";
+import { IMAGES } from "../../testnet/hosts/libvirt/install.ts";
+import { LibvirtHosts, libvirtLacks } from "../../testnet/hosts/libvirt/libvirt-hosts.ts";
+import { bootSector, HAS_ASSEMBLER } from "../node/hypervisors/qemu/sector-guest.ts";
+import { refusal, sojourn, sojournJson } from "./hosts.ts";
+import { stallAt } from "./libvirt-disk-stage.ts";
+import { qemuImg } from "./qcow2-images.ts";
+
+const LACK = HAS_ASSEMBLER ? libvirtLacks() : "as and ld";
+const NAMES = ["beta", "alpha", "gamma"];
+const WEB = { domain: "web" };
+const XML = `<domain type='qemu'>
+  <name>web</name><memory unit='MiB'>32</memory>
+  <os><type arch='x86_64' machine='q35'>hvm</type></os><features><acpi/></features>
+  <devices>
+    <disk type='file' device='disk'>
+      <driver name='qemu' type='qcow2'/><source file='${IMAGES}/web.qcow2'/><target dev='vda' bus='virtio'/>
+    </disk>
+    <serial type='pty'/><memballoon model='none'/>
+  </devices>
+</domain>`;
+
+describe.skipIf(LACK !== undefined)(
+  `a lost source with libvirt${LACK ? ` (this machine lacks ${LACK})` : ""}`,
+  () => {
+    let libvirt: LibvirtHosts;
+    let cluster: Cluster;
+    let alpha: ClusterHost;
+    let beta: ClusterHost;
+    let gamma: ClusterHost;
+
+    beforeEach(async () => {
+      libvirt = await LibvirtHosts.start(NAMES);
+      // A block that the guest writes again after it was sent is left for post-copy.
+      const config = { faults: true, migration: { hotSendsMax: 1 } };
+      cluster = await Cluster.start({ names: NAMES, config, place: (name) => libvirt.place(name) });
+      [alpha, beta, gamma] = [cluster.host("alpha"), cluster.host("beta"), cluster.host("gamma")];
+      for (const { name, dataDir } of cluster.hosts) {
+        await libvirt.run(name, ...commandLine(["setup", "--libvirt", "--yes", "--data-dir", dataDir]));
+        libvirt.reload(name);
+      }
+      const image = join(cluster.folder, "web");
+      await writeFile(image, Buffer.concat([await bootSector()], 4 << 20));
+      await qemuImg("convert", "-O", "qcow2", image, `${image}.qcow2`);
+      await writeFile(`${image}.xml`, XML);
+      await libvirt.run("alpha", "cp", `${image}.qcow2`, IMAGES);
+      await libvirt.run("alpha", "virsh", `define ${image}.xml; start web`);
+      await libvirt.run(
+        "alpha",
+        ...commandLine(["create", "--from-libvirt", "web", "--address", alpha.socketPath]),
+      );
+    }, 240_000);
+    afterEach(() => cluster?.stop().finally(() => libvirt.stop()));
+
+    const domainsOn = (host: ClusterHost) => libvirt.run(host.name, "virsh", "-q", "list", "--all");
+
+    /** Waits until the guest has written all its eight blocks several times. */
+    async function untilWritten(host: ClusterHost): Promise<void> {
+      const writes = async (): Promise<number> =>
+        Number(/wr_req (\d+)/.exec(await libvirt.run(host.name, "virsh", "domblkstat", "web", "vda"))![1]);
+      const before = await writes();
+      await until("the guest writes", async () => (await writes()) > before + 32);
+    }
+
+    /** Loses alpha at `point` of a migration to beta, and revokes it. */
+    async function loseSourceAt(point: FaultPoint): Promise<void> {
+      await alpha.call("arm-fault", { point, action: "kill" });
+      const stall = await stallAt(alpha, "source-memory-copy");
+      const ended = alpha.call("migrate", { ...WEB, to: "beta" }).catch(() => undefined);
+      await stall.reached();
+      await untilWritten(alpha);
+      await stall.release();
+      await ended;
+      await alpha.kill9();
+      killProcessesWithin(libvirt.namespace("alpha"));
+      await sojournJson(beta, "revoke", "alpha", "--force");
+    }
+
+    test("a VM is given up in post-copy, adopted from its replica, and comes back", async () => {
+      await sojournJson(alpha, "protect", "web", "--on", "gamma", "--every", "1h");
+      await until("a point on gamma", async () => (await alpha.call("points", WEB))[0]?.point);
+      await loseSourceAt("source-postcopy");
+      await expect
+        .poll(async () => (await sojourn(beta, "recover", "web")).stdout)
+        .toContain("--purge --only-copy");
+      await sojournJson(beta, "destroy", "web", "--purge", "--only-copy");
+      expect(await domainsOn(beta)).not.toContain("web");
+
+      await until(
+        "gamma knows that no host has web",
+        async () => (await gamma.call("show", WEB)).state !== "running",
+      );
+      await sojournJson(gamma, "recover", "web", "--adopt", "--reason", "alpha burned");
+      await gamma.call("migrate", { ...WEB, to: "beta" });
+      await untilWritten(beta);
+      expect((await sojourn(beta, "purge")).stdout).toContain("given up in post-copy");
+    }, 240_000);
+
+    test("a backup is restored on the host whose paused guest waits for the handover", async () => {
+      const folder = join(cluster.folder, "backup");
+      expect(await sojourn(alpha, "backup", "web", "--to", folder)).toMatchObject({ code: 0 });
+      await loseSourceAt("source-before-handover-persist");
+      expect(await domainsOn(beta)).toMatch(/web +paused/);
+      const restore = ["restore", "web", "--from", folder, "--yes"];
+      expect((await refusal(beta, restore, "RESTORE_REFUSED")).remedy).toContain("`virsh destroy web`");
+      await libvirt.run("beta", "virsh", "destroy", "web");
+      await sojournJson(beta, ...restore);
+      await sojournJson(beta, "start", "web");
+      await untilWritten(beta);
+    }, 240_000);
+  },
+);
