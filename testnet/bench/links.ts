@@ -10,6 +10,7 @@ import { Command } from "commander";
 import { integer } from "../../node/cli/arguments.ts";
 import { type Column, formatTable } from "../../node/cli/output.ts";
 import { median, quantile } from "../harness/figures/statistics.ts";
+import { isInstalled } from "../harness/is-installed.ts";
 import { BRIDGE, type LabGuest, LinkLab } from "../harness/links/link-lab.ts";
 import { StatusLine } from "../harness/status-line.ts";
 import { ProcessMeter } from "./process-meter.ts";
@@ -61,6 +62,10 @@ export async function runLinks(argv: readonly string[]): Promise<boolean> {
     .option("--json", "print the result as JSON")
     .parse(argv, { from: "user" })
     .opts<Options>();
+  if (!isInstalled("iperf3")) {
+    process.stderr.write("This benchmark needs iperf3: apt-get install iperf3\n");
+    return false;
+  }
   const status = new StatusLine(process.stderr);
   const [farVxlan, farLink] = await compare(FAR, options, status);
   const [nearVxlan, nearLink] = await compare(NEAR, { ...options, seconds: NEAR_SECONDS }, status);
