@@ -153,7 +153,9 @@ async function measure(
       pings(from, `-w ${seconds} -i 0.05 ${to.ip}`),
     ]);
     const { sum_received: received, cpu_utilization_percent: cpu } = (JSON.parse(report) as IperfReport).end;
-    const cpuSeconds = meter.end() + ((cpu.host_total + cpu.remote_total) / 100) * received.seconds;
+    // VXLAN has no switch process.
+    const switchSeconds = meter.end({ mayBeNone: switches.length === 0 });
+    const cpuSeconds = switchSeconds + ((cpu.host_total + cpu.remote_total) / 100) * received.seconds;
     return {
       bitsPerSecond: received.bits_per_second,
       cpuSecondsPerGB: cpuSeconds / (received.bytes / 1e9),
