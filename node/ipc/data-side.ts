@@ -266,6 +266,8 @@ export type DomainSide = {
   /** `isUnattended`: no operator has asked for it, so a device that holds other data is refused. */
   start(query: string, options?: { isUnattended: boolean }): Promise<DomainRecord>;
   halt(query: string, options?: { isDrain?: boolean }): Promise<DomainRecord>;
+  /** True if the guest is known to have ended. A hypervisor that does not answer may still run it. */
+  hasEnded(query: string): Promise<boolean>;
   destroy(query: string): Promise<DomainRecord>;
   /**
    * Removes the VM from this host, and returns the files and devices that were not removed. Throws MIGRATION_BUSY,

@@ -85,6 +85,16 @@ describe.skipIf(QEMU_EXECUTABLE === undefined)("while `stop` waits for a guest t
     expect([await byDrain, await byUser]).toEqual(["DOMAIN_DESTROYED", "DOMAIN_DESTROYED"]);
   });
 
+  test("if its QEMU is killed, `stop` fails, and does not blame the guest", async () => {
+    await alpha.call("start", { domain: "web" });
+    const { guest } = await alpha.call("show", { domain: "web" });
+    const failure = alpha.call("stop", { domain: "web" }).catch((error: unknown) => error);
+    await isStopping();
+    process.kill(guest?.pid as number, "SIGKILL");
+    expect(await failure).toMatchObject({ message: expect.not.stringContaining("power button") });
+    await alpha.call("destroy", { domain: "web" });
+  });
+
   test("`destroy` ends a guest whose QEMU hangs while another command waits for it", async () => {
     await alpha.call("start", { domain: "web" });
     const { guest } = await alpha.call("show", { domain: "web" });

@@ -21,8 +21,10 @@ import {
 } from "node:fs";
 import { dirname, join } from "node:path";
 import { text } from "node:stream/consumers";
-import { afterAll, beforeAll, expect, test } from "vitest";
+import { afterAll, beforeAll, describe, expect, test } from "vitest";
 import type { LastBackup, Restored } from "../../node/contract/api.ts";
+import { DomainFolder } from "../../node/hypervisors/domain-folder.ts";
+import { QmpConnections } from "../../node/hypervisors/qmp/qmp-connections.ts";
 import { THREAD_BYTES_MIN } from "../../storage/blocks/hashing.ts";
 import { Cluster, type ClusterHost } from "../../testnet/harness/cluster.ts";
 import { isInstalled } from "../../testnet/harness/is-installed.ts";
@@ -353,30 +355,82 @@ test("a crash leaves all disks as they were, or all restored", async () => {
   await cluster.formed();
 });
 
-test.skipIf(!CAN_RUN_QEMU)("Ctrl-C while the guest shuts down does not end the restore", async () => {
-  const [domain, folder] = ["slow", inFolder("of-slow")];
-  // The guest finds nothing to boot, and ignores its power button.
-  const vbds = [{ name: "root", sizeBytes: 8 * MIB }];
-  await alpha.call("create", { name: domain, hypervisor: "qemu", memoryBytes: 64 * MIB, config: "{}", vbds });
-  await sojournJson(alpha, "backup", domain, "--to", folder);
-  const { guest } = await alpha.call("show", { domain });
-  const command = spawnSojourn(["restore", domain, "--from", folder, "--yes"], {
-    socketPath: alpha.socketPath,
+describe.skipIf(!CAN_RUN_QEMU)("the restore of a guest that ignores its power button", () => {
+  async function createDeaf(domain: string): Promise<string> {
+    const folder = inFolder(`of-${domain}`);
+    // The guest finds nothing to boot.
+    const vbds = [{ name: "root", sizeBytes: 8 * MIB }];
+    await alpha.call("create", {
+      name: domain,
+      hypervisor: "qemu",
+      memoryBytes: 64 * MIB,
+      config: "{}",
+      vbds,
+    });
+    await sojournJson(alpha, "backup", domain, "--to", folder);
+    return folder;
+  }
+
+  /** Returns when the shutdown's job has begun. The button may not have been pressed yet. */
+  async function beginRestore(domain: string) {
+    const folder = await createDeaf(domain);
+    const { guest } = await alpha.call("show", { domain });
+    const command = spawnSojourn(["restore", domain, "--from", folder, "--yes"], {
+      socketPath: alpha.socketPath,
+    });
+    const [stdout, stderr, exit] = [text(command.stdout), text(command.stderr), once(command, "exit")];
+    await until("the shutdown has begun", async () => {
+      const { code } = await alpha.call("plan", { domain }).catch((error) => error);
+      return code === "DOMAIN_STOPPING" || undefined;
+    });
+    return { command, stdout, stderr, exit, pid: guest?.pid as number };
+  }
+
+  test("Ctrl-C during the shutdown does not end it", async () => {
+    const domain = "slow";
+    const { command, stderr, exit, pid } = await beginRestore(domain);
+    command.kill("SIGINT");
+    expect.soft(await exit).toEqual([130, null]);
+    expect.soft(await stderr).toContain("the daemon goes on with the restore");
+    process.kill(pid, "SIGTERM");
+    await until("the VM is restored", async () => (await alpha.call("left-over", { domain }))[0]);
+    await until(
+      "the disk is in its place",
+      async () => (await vbdPath(alpha, domain)).endsWith(".raw") || undefined,
+    );
   });
-  const said = text(command.stderr);
-  await until("the shutdown has begun", async () => {
-    const { code } = await alpha.call("plan", { domain }).catch((error) => error);
-    return code === "DOMAIN_STOPPING" || undefined;
+
+  test.each(["killed", "destroyed"])("it goes on if the guest is %s, and says so", async (domain) => {
+    const { stdout, stderr, exit, pid } = await beginRestore(domain);
+    if (domain === "killed") process.kill(pid, "SIGKILL");
+    else await alpha.call("destroy", { domain });
+    expect([await exit, await stderr]).toEqual([[0, null], ""]);
+    expect(await stdout).toMatch(/note: the guest ended before it had shut down.*is restored, and off/s);
+    expect(await alpha.call("show", { domain })).toMatchObject({ state: "shutoff" });
   });
-  command.kill("SIGINT");
-  expect.soft(await once(command, "exit")).toEqual([130, null]);
-  expect.soft(await said).toContain("the daemon goes on with the restore");
-  process.kill(guest?.pid as number, "SIGTERM");
-  await until("the VM is restored", async () => (await alpha.call("left-over", { domain }))[0]);
-  await until(
-    "the disk is in its place",
-    async () => (await vbdPath(alpha, domain)).endsWith(".raw") || undefined,
-  );
+
+  test("a paused guest cannot shut down, and is powered off only with --force", async () => {
+    const domain = "paused";
+    const folder = await createDeaf(domain);
+    const { id } = await alpha.call("show", { domain });
+    // QEMU's socket serves one client at a time.
+    await alpha.kill9();
+    const { controlPath } = new DomainFolder({ runDir: alpha.runDir, id });
+    const { client, release } = await new QmpConnections().acquire(controlPath);
+    await client.execute("stop");
+    release();
+    await alpha.start();
+    await cluster.formed();
+
+    const { remedy } = await refusal(
+      alpha,
+      ["restore", domain, "--from", folder, "--yes"],
+      "RESTORE_REFUSED",
+    );
+    expect(remedy).toContain("--force");
+    expect(await alpha.call("show", { domain })).toMatchObject({ state: "suspended" });
+    expect(await restore(alpha, domain, "--from", folder, "--force")).toMatchObject({ isDone: true });
+  });
 });
 
 test.skipIf(lackFor("ext4") !== undefined)(

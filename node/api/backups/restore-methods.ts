@@ -29,6 +29,8 @@ type Run = {
 };
 
 const PROGRESS_EVERY_MS = 500;
+const CUT_SHORT =
+  "the guest ended before it had shut down, so its state from before may be as after a power cut";
 
 export function restoreHandlers(
   deps: ApiDeps,
@@ -144,17 +146,27 @@ async function stop(
   deps: ApiDeps,
   { domain, name, force }: { domain: string; name: string; force: boolean },
 ): Promise<string[]> {
-  const { domains } = deps.data();
-  if (!force && (await isRunning(deps, domain)))
-    await domains.halt(domain).catch((error: unknown) => {
-      if (nodeErrorOf(error).code === "MIGRATION_BUSY") throw error;
-      const reason = `the VM did not shut down: ${messageOf(error)}; its disks are unchanged`;
-      throw new NodeError("RESTORE_REFUSED", { domain: name, reason, remedy: "--force powers it off" });
-    });
+  const isAsked = !force && (await isRunning(deps, domain));
+  const isCutShort = isAsked && !(await shutDown(deps, { domain, name }));
   // Mark a crashed VM as stopped on purpose, or automatic failover would restart it.
-  else if (force || (await deps.metadata.domains.get(domain))?.state !== "stopped")
-    await domains.destroy(domain);
-  return (await toldOff(deps, domain)).notes ?? [];
+  if (force || (await deps.metadata.domains.get(domain))?.state !== "stopped")
+    await deps.data().domains.destroy(domain);
+  return [...(isCutShort ? [CUT_SHORT] : []), ...((await toldOff(deps, domain)).notes ?? [])];
+}
+
+/** Returns false if the guest has ended in another way, as by a crash. Throws RESTORE_REFUSED if it may still run. */
+async function shutDown(deps: ApiDeps, { domain, name }: { domain: string; name: string }): Promise<boolean> {
+  const { domains } = deps.data();
+  try {
+    await domains.halt(domain);
+    return true;
+  } catch (error) {
+    if (nodeErrorOf(error).code === "MIGRATION_BUSY") throw error;
+    // Ignore the error: the shutdown's own says more.
+    if (await domains.hasEnded(domain).catch(() => false)) return false;
+    const reason = `the VM did not shut down: ${messageOf(error)}; its disks are unchanged`;
+    throw new NodeError("RESTORE_REFUSED", { domain: name, reason, remedy: "--force powers it off" });
+  }
 }
 
 /** Finds the host that keeps the recovery point. Throws RESTORE_REFUSED. */

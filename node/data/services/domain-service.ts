@@ -13,6 +13,7 @@ import { releaseDomain } from "../domains/changes/release.ts";
 import { resizeVbd } from "../domains/changes/resize-vbd.ts";
 import { leftOverOf, removeLeftOver } from "../domains/copies/left-over.ts";
 import type { PurgeDeps } from "../domains/copies/purge.ts";
+import { hasGuestEnded } from "../domains/guests/guest-end.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
 import type { Migrations } from "../migration/migrations.ts";
 import type { IncomingPoints } from "../replication/incoming-points.ts";
@@ -72,6 +73,12 @@ export class DomainService implements DomainSide {
     const last = options.isDrain ? this.#deps.replication.catchUp(id) : Promise.resolve();
     await untilAborted(last, AbortSignal.timeout(LAST_POINTS_MS)).catch(() => undefined);
     return record;
+  }
+
+  async hasEnded(query: string): Promise<boolean> {
+    const { domains } = this.#deps;
+    const { id, hypervisor } = await domains.mine(query);
+    return hasGuestEnded(domains.hypervisor(hypervisor), id);
   }
 
   async destroy(query: string): Promise<DomainRecord> {

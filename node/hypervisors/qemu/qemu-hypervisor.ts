@@ -336,7 +336,9 @@ export class QemuHypervisor implements Hypervisor, Adoption, Compatibility {
         await isDown;
       } catch (cause) {
         if (this.#resetFaults.hasCrashed(folder)) return folder.writeExit({ state: "shutoff" });
-        const reason = `the guest did not answer its power button for ${SHUTDOWN_TIMEOUT_MS / 1000} s; \`destroy\` ends it`;
+        const reason = signal.aborted
+          ? `the guest did not answer its power button for ${SHUTDOWN_TIMEOUT_MS / 1000} s; \`destroy\` ends it`
+          : "its QEMU was lost before the guest had shut down";
         throw new HypervisorError({ code: "HYPERVISOR_PROCESS_FAILED", reason }, { cause });
       }
     }

@@ -2,7 +2,7 @@
 
 import { setTimeout as pause } from "node:timers/promises";
 import { messageOf } from "../../../../protocol/errors.ts";
-import { isOff } from "../../../hypervisors/hypervisor.ts";
+import { type Hypervisor, isOff } from "../../../hypervisors/hypervisor.ts";
 import type { DataDeps } from "../../deps.ts";
 import type { HostDomains } from "../host-domains.ts";
 
@@ -32,6 +32,8 @@ const POLL_MOVING_EVERY_MS = 3_000;
 /** A killed process still seems to exist for a moment, so check again after this delay. */
 const AGAIN_MS = 100;
 const TRIES_MAX = 10;
+/** How long a command waits for a silent guest that may just be dying. */
+const DYING_MAX_MS = 10_000;
 
 /** Checks regularly for guests that ended without an event. Returns a function that stops the checks. */
 export function watchGuestEnds(deps: GuestEndDeps): () => void {
@@ -72,6 +74,18 @@ export async function noteEnd(domain: string, deps: GuestEndDeps): Promise<void>
     const reason = messageOf(error);
     deps.log.warn("the shutdown of a guest could not be recorded", { domain, reason });
   }
+}
+
+/** True if the guest has ended for certain, and is not about to reboot. */
+export async function hasGuestEnded(
+  hypervisor: Pick<Hypervisor, "status">,
+  domain: string,
+): Promise<boolean> {
+  for (const endMs = performance.now() + DYING_MAX_MS; performance.now() < endMs; await pause(AGAIN_MS)) {
+    const { state, isSilent, isRebooting } = await hypervisor.status(domain);
+    if (!isSilent) return isOff(state) && !isRebooting;
+  }
+  return false;
 }
 
 /** Call this when a guest runs again after a pause. Never rejects. */

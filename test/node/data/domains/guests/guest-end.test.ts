@@ -1,7 +1,7 @@
 import { setImmediate } from "node:timers/promises";
 import { expect, test } from "vitest";
-import { noteEnd } from "../../../../../node/data/domains/guests/guest-end.ts";
-import type { DomainSpec } from "../../../../../node/hypervisors/hypervisor.ts";
+import { hasGuestEnded, noteEnd } from "../../../../../node/data/domains/guests/guest-end.ts";
+import type { DomainSpec, DomainStatus } from "../../../../../node/hypervisors/hypervisor.ts";
 import { until } from "../../../../../testnet/harness/waiting.ts";
 import { startHosts } from "../../data-hosts.ts";
 import { StillHypervisor } from "../../still-hypervisor.ts";
@@ -88,3 +88,12 @@ test.each(["the start-up check", "a report of its end"])(
     expect(await state()).toBe("crashed");
   },
 );
+
+test("a guest has not ended while it is silent or reboots", async () => {
+  const after = (...statuses: DomainStatus[]) =>
+    hasGuestEnded({ status: async () => statuses.shift()! }, "web");
+  const silent = { state: "crashed", isSilent: true } as const;
+  expect(await after(silent, { state: "crashed" })).toBe(true);
+  expect(await after(silent, { state: "running" })).toBe(false);
+  expect(await after({ state: "shutoff", isRebooting: true })).toBe(false);
+});
