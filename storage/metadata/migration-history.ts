@@ -11,10 +11,10 @@ export const HISTORY_PER_DOMAIN_MAX = 256;
 export const ASIDE_OUTCOMES: readonly string[] = ["fenced", "abandoned"];
 
 /** A file or device that this host set aside. `isIncomplete`: it lacks blocks that never arrived. */
-export type FencedDisk = { domain: string; path: string; generation: number; isIncomplete?: true };
+export type AsideDisk = { domain: string; path: string; generation: number; isIncomplete?: true };
 
 /** The `figures` of a record with one of `ASIDE_OUTCOMES`. `purged`: those of `files` that `sojourn purge` has handled. */
-type FencedFigures = { files?: string[]; purged?: string[]; point?: string };
+type AsideFigures = { files?: string[]; purged?: string[]; point?: string };
 
 export class HistoryRepository extends Repository<HistoryRecord> {
   constructor(store: KeyValueStore) {
@@ -33,8 +33,8 @@ export class HistoryRepository extends Repository<HistoryRecord> {
     const sequence = Number(keys.at(-1)?.slice(prefix.length) ?? 0) + 1;
     const oldest = keys.slice(0, Math.max(0, keys.length + 1 - HISTORY_PER_DOMAIN_MAX));
     // Keep the records that name disks which were set aside, or `purge` would not find those.
-    const fenced = oldest.length === 0 ? [] : await this.#fenced(record.domain);
-    const needed = fenced.filter((each) => unpurgedOf(each.record).length > 0).map(({ key }) => key);
+    const aside = oldest.length === 0 ? [] : await this.#asideRecords(record.domain);
+    const needed = aside.filter((each) => unpurgedOf(each.record).length > 0).map(({ key }) => key);
     const surplus = oldest.filter((key) => !needed.includes(key));
     return [
       this.records.put([record.domain, sequence], record),
@@ -48,8 +48,8 @@ export class HistoryRepository extends Repository<HistoryRecord> {
   }
 
   /** Returns the disks that were set aside and not purged, of one VM or of all. */
-  async fencedDisks(domain?: string): Promise<FencedDisk[]> {
-    return (await this.#fenced(domain)).flatMap(({ record }) =>
+  async asideDisks(domain?: string): Promise<AsideDisk[]> {
+    return (await this.#asideRecords(domain)).flatMap(({ record }) =>
       unpurgedOf(record).map((path) => ({
         domain: record.domain,
         path,
@@ -59,11 +59,13 @@ export class HistoryRepository extends Repository<HistoryRecord> {
     );
   }
 
-  async forgetFencedDisk({ domain, path }: FencedDisk): Promise<void> {
+  async forgetAsideDisk({ domain, path }: AsideDisk): Promise<void> {
     await this.store.exclusive(async () => {
-      const naming = (await this.#fenced(domain)).filter(({ record }) => unpurgedOf(record).includes(path));
+      const naming = (await this.#asideRecords(domain)).filter(({ record }) =>
+        unpurgedOf(record).includes(path),
+      );
       const operations = naming.map(({ key, record }) => {
-        const before = JSON.parse(record.figures) as FencedFigures;
+        const before = JSON.parse(record.figures) as AsideFigures;
         const figures = JSON.stringify({ ...before, purged: [...(before.purged ?? []), path] });
         return this.records.put(partsOf(key), { ...record, figures });
       });
@@ -72,7 +74,7 @@ export class HistoryRepository extends Repository<HistoryRecord> {
   }
 
   /** Searches the records' bytes first, because decoding the whole history of a host takes long. */
-  async #fenced(domain?: string): Promise<{ key: string; record: HistoryRecord }[]> {
+  async #asideRecords(domain?: string): Promise<{ key: string; record: HistoryRecord }[]> {
     const prefix = domain === undefined ? prefixOf("history") : prefixOf("history", domain);
     return (await this.store.entries({ prefix }))
       .filter(({ value }) => {
@@ -91,7 +93,7 @@ export class HistoryRepository extends Repository<HistoryRecord> {
 }
 
 function unpurgedOf({ figures }: HistoryRecord): string[] {
-  const { files = [], purged = [], point } = JSON.parse(figures) as FencedFigures;
+  const { files = [], purged = [], point } = JSON.parse(figures) as AsideFigures;
   // Skip the files if they have a recovery point: they are a replica now.
   return point !== undefined ? [] : files.filter((path) => !purged.includes(path));
 }

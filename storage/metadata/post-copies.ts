@@ -1,4 +1,4 @@
-/** Finds the VMs that are migrating to this host, and whose disks may still lack blocks that only the source has. */
+/** Finds the VMs that are migrating to this host: those before the handover, and those in post-copy. */
 
 import { isOffState, unpacked } from "../../protocol/travelling-state.ts";
 import type { Metadata } from "./metadata.ts";

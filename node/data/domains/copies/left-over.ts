@@ -11,7 +11,7 @@ import { occupiedBytes } from "../../../../storage/files/path-size.ts";
 import type { Metadata } from "../../../../storage/metadata/metadata.ts";
 import type { DomainRecord, KeptCopy, VbdRecord } from "../../../../storage/metadata/records.ts";
 import type { LeftOver } from "../../../ipc/data-side.ts";
-import { fencedDisks, removeFencedDisks } from "./fenced-disks.ts";
+import { asideDisks, removeAsideDisks } from "./aside-disks.ts";
 import { type PurgeDeps, removeDomain } from "./purge.ts";
 
 type LeftOverDeps = PurgeDeps & { self: string };
@@ -52,7 +52,7 @@ export async function leftOverOf(deps: LeftOverDeps): Promise<LeftOver[]> {
       (await metadata.replicas.get(domain, self)) ?? {};
     found.push({ domain, path, isOwn, generation: 0, reason });
   }
-  for (const { domain, path, isOwn, generation, isIncomplete } of await fencedDisks(deps)) {
+  for (const { domain, path, isOwn, generation, isIncomplete } of await asideDisks(deps)) {
     const why = isIncomplete
       ? "the VM was given up in post-copy; it may lack blocks, and"
       : "another host took the VM over; it";
@@ -81,7 +81,7 @@ export async function removeLeftOver(deps: LeftOverDeps, domain: string): Promis
   const { metadata } = deps;
   if ((await arrivingDomains(metadata)).has(domain)) return [];
   await rm(deps.paths.keptMemory(domain), { force: true });
-  const left = await removeFencedDisks(deps, domain);
+  const left = await removeAsideDisks(deps, domain);
   for (const { kept = [], ...vbd } of await metadata.vbds.list(domain)) {
     for (const copy of kept) {
       const { path, before: { identity } = {} } = copy;

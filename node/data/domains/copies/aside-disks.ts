@@ -6,18 +6,18 @@
 import { statSync } from "node:fs";
 import { basename } from "node:path";
 import { lastNodeOf, nodeOfPath } from "../../../../storage/files/file-identity.ts";
-import type { FencedDisk } from "../../../../storage/metadata/migration-history.ts";
+import type { AsideDisk } from "../../../../storage/metadata/migration-history.ts";
 import type { PurgeDeps } from "./purge.ts";
 
 /** `isOwn`: Sojourn has created the file or volume. `name`: the disk's name, if the path has it. */
-type FoundDisk = FencedDisk & { name: string; isOwn: boolean };
+type FoundDisk = AsideDisk & { name: string; isOwn: boolean };
 
 const ASIDE_SUFFIX = /\.aside-(\d+)-\d+$/;
 
 /** Leaves out the files and devices that are gone, or are a disk of a VM again. */
-export async function fencedDisks(deps: PurgeDeps, id?: string): Promise<FoundDisk[]> {
+export async function asideDisks(deps: PurgeDeps, id?: string): Promise<FoundDisk[]> {
   const { history, vbds } = deps.metadata;
-  const disks = (await history.fencedDisks(id)).filter(({ path }) => {
+  const disks = (await history.asideDisks(id)).filter(({ path }) => {
     const info = statSync(path, { throwIfNoEntry: false });
     // A file that was missing at the takeover was not renamed, so an unrelated file may have its path now.
     return info !== undefined && (info.isBlockDevice() || ASIDE_SUFFIX.test(path));
@@ -38,13 +38,13 @@ export async function fencedDisks(deps: PurgeDeps, id?: string): Promise<FoundDi
 }
 
 /** Deletes the disks. Returns the paths that it keeps: disks in use, and the user's own, which are only forgotten. */
-export async function removeFencedDisks(deps: PurgeDeps, id: string): Promise<string[]> {
+export async function removeAsideDisks(deps: PurgeDeps, id: string): Promise<string[]> {
   const left: string[] = [];
-  for (const disk of await fencedDisks(deps, id)) {
+  for (const disk of await asideDisks(deps, id)) {
     // To rescue its data, a user may have mounted the disk, or given it to a libvirt VM.
     const isDeleted = await deps.domains.vbds.gate.remove(disk, { isLeftOver: true });
     if (!isDeleted) left.push(disk.path);
-    if (isDeleted || !disk.isOwn) await deps.metadata.history.forgetFencedDisk(disk);
+    if (isDeleted || !disk.isOwn) await deps.metadata.history.forgetAsideDisk(disk);
   }
   return left;
 }
