@@ -67,9 +67,12 @@ export async function prepareFiles(
  * then have an empty file in place of its data.
  */
 export function hasReplacedVbd(known: Vbds, domain: Vbds): boolean {
-  const hasMore = (one: Vbds, other: Vbds): boolean =>
-    one.vbds.some(({ name }) => other.vbds.every((vbd) => vbd.name !== name));
-  return hasMore(known, domain) && hasMore(domain, known);
+  return hasMoreVbds(known, domain) && hasMoreVbds(domain, known);
+}
+
+/** Whether `one` has a disk that `other` lacks. */
+export function hasMoreVbds(one: Vbds, other: Vbds): boolean {
+  return one.vbds.some(({ name }) => other.vbds.every((vbd) => vbd.name !== name));
 }
 
 /**

@@ -37,7 +37,14 @@ import { withFormats } from "../domains/disks/qcow2-vbds.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
 import type { ReceptionRoom } from "../transfer/reception-room.ts";
 import { changeChoices } from "./choices.ts";
-import { hasOtherBase, hasReplacedVbd, haveSameVbds, isDescribed, prepareFiles } from "./copy-files.ts";
+import {
+  hasMoreVbds,
+  hasOtherBase,
+  hasReplacedVbd,
+  haveSameVbds,
+  isDescribed,
+  prepareFiles,
+} from "./copy-files.ts";
 import {
   type CopyStateDeps,
   isAtEnd,
@@ -50,6 +57,7 @@ import {
 } from "./copy-state.ts";
 import { contentsOf } from "./foreign-writes.ts";
 import type { KeptPoints } from "./kept-points.ts";
+import { moveLastStatesAside } from "./last-states.ts";
 import { say } from "./point-link.ts";
 import { Rearrangement, type RearrangementDeps } from "./rearrangement.ts";
 import { ReplicaWriter } from "./replica-writer.ts";
@@ -149,8 +157,8 @@ export class PointReception {
     if (isReplica && rearrangement !== undefined)
       end = (await isUntouched(metadata, known!)) ? { generation: label.generation } : undefined;
     let whole = record === undefined ? end : record.whole;
-    const isOther = known !== undefined && (hasReplacedVbd(known, domain) || hasOtherBase(known, domain));
-    if (isOther && rearrangement === undefined) whole = undefined;
+    if (known !== undefined && rearrangement === undefined && (await this.#losesPoints(known)))
+      whole = undefined;
     // If the daemon was killed during a point, other programs' writes cannot be detected. So the source compares the
     // replica. A failed sync leaves the same record.
     const wasKilled = record?.arriving !== undefined && record.arriving.left === undefined;
@@ -211,6 +219,14 @@ export class PointReception {
       session: this.#state,
       copies: isStillAtEnd ? copiesOf(record, domain, { isReplica: true }) : copies,
     };
+  }
+
+  /** Whether the replica's points go, because the VM has other disks. First saves those that no other host has. */
+  async #losesPoints(known: DomainRecord): Promise<boolean> {
+    const { domain } = this.#begin;
+    const isOther = hasReplacedVbd(known, domain) || hasOtherBase(known, domain);
+    if (!isOther && !hasMoreVbds(known, domain)) return false;
+    return (await moveLastStatesAside(this.#deps, domain)) || isOther;
   }
 
   /** Lets the source send only what was written since the replica's point, whichever host has sent that point. */

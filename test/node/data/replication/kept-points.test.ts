@@ -16,7 +16,7 @@ import fs, {
 } from "node:fs";
 import { syncBuiltinESMExports } from "node:module";
 import { join } from "node:path";
-import { afterEach, beforeEach, expect, onTestFinished, test, vi } from "vitest";
+import { afterEach, beforeEach, describe, expect, onTestFinished, test, vi } from "vitest";
 import { setAsideFolders } from "../../../../node/data/domains/copies/undo-files.ts";
 import { identified } from "../../../../node/data/domains/disks/vbd-identity.ts";
 import { tellSchedules } from "../../../../node/data/replication/keeper-requests.ts";
@@ -572,6 +572,41 @@ test("an own end is set aside as plain images, once, however often a migration i
   ]);
   await expectSetAside(["3.1"]);
   expect((await hosts.points.leftOver())[0]?.reason).toMatch(/kept until [\d-]+$/);
+});
+
+describe.each([
+  { change: "removed", vbds: ["root"] },
+  { change: "renamed", vbds: ["root", "archive"] },
+])("an own end keeps a disk that was $change", ({ vbds }) => {
+  test.each([0, 2])("after %i newer points, also when the VM comes", async (newer) => {
+    await keepOwnEnd();
+    await send(newer, 3);
+    await setVbds(vbds);
+    await cutShort();
+    await expectSetAside(["3.1"]);
+    await hosts.write(0, 0, 77);
+    await hosts.send({ keep: 3 });
+    await hosts.points.stop();
+    await hosts.points.setAside(ID, new AbortController().signal);
+    const pin = (await hosts.points.pinSetAside(ID, { point: "3.1", onEnd }))!;
+    expect(contentsOf(pin)).toEqual(wholes.get("3.1"));
+    await pin.release();
+  });
+});
+
+test("without room for the own end, a point that lacks a disk is refused until `purge` gives that up", async () => {
+  await keepOwnEnd();
+  await setVbds(["root"]);
+  hosts.beta.limits.freeBytesMin = FULL;
+  await expect(hosts.send()).rejects.toThrow(/last state.*`sojourn purge web`/);
+  hosts.beta.limits.freeBytesMin = 0;
+  await hosts.points.stop();
+  const pin = await hosts.points.pin(ID, { point: "3.1", onEnd });
+  expect(contentsOf(pin)).toEqual(wholes.get("3.1"));
+  await pin.release();
+  await hosts.points.removeLeftOver(ID);
+  await hosts.send();
+  expect(await setAsideFolders(hosts.beta.paths, ID)).toEqual([]);
 });
 
 test("newer points that are set aside replace older ones, and without room the VM is refused", async () => {
