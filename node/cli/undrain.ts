@@ -5,6 +5,7 @@
 
 import { setTimeout as pause } from "node:timers/promises";
 import type { Command } from "commander";
+import { toType } from "../../protocol/command-text.ts";
 import type { DrainNote } from "../config/drained-file.ts";
 import { findSocketPath } from "../config/socket-path.ts";
 import { ControlClient } from "../contract/client.ts";
@@ -128,13 +129,24 @@ async function startAgain(
   { note, isNew }: { note: DrainNote; isNew: boolean },
 ): Promise<Row> {
   const { domain, name } = note;
+  const row = own.find(({ id }) => id === domain);
+  // `drain` cannot shut a paused guest down, and `start` would resume it.
+  if (row?.state === "suspended") {
+    // Ignore the error: a full disk must not keep the next VMs off.
+    await notes.remove(note).catch(() => undefined);
+    return {
+      domain,
+      name,
+      outcome: "left",
+      reason: `it is paused; ${toType`sojourn start ${name}`} resumes it`,
+    };
+  }
   let unheard: readonly string[] = [];
   let warnings: readonly string[] = [];
   // The note tells the daemon that no operator has asked for this start, so it refuses a device with other data. Ignore
   // the error: a full disk must not keep the VM off.
   if (isNew) await notes.add(note).catch(() => undefined);
   const failure = await attempt(async () => {
-    const row = own.find(({ id }) => id === domain);
     ({ unheard = [], notes: warnings = [] } = await client.call(
       "start",
       row ? targetOf({ self }, row) : { domain },

@@ -8,6 +8,7 @@ import { join } from "node:path";
 import { afterAll, beforeAll, describe, expect, test } from "vitest";
 import { hostPaths } from "../../node/config/host-paths.ts";
 import type { AuditEntry, HistoryRow, HopReport, Migration, Status } from "../../node/contract/api.ts";
+import { WasmHypervisor } from "../../node/test-guest/wasm-hypervisor.ts";
 import { Cluster, type ClusterHost } from "../../testnet/harness/cluster.ts";
 import { until } from "../../testnet/harness/waiting.ts";
 import { createDomain, expectUnharmed, refusal, sojourn, sojournJson } from "./hosts.ts";
@@ -96,6 +97,20 @@ describe("when a user types a command for a domain on another host", () => {
     await seenOn(beta);
     await expectUnharmed(beta, "web");
   });
+
+  test.each(["alpha", "beta"])(
+    "`undrain` on %s does not resume a guest that `drain` found paused",
+    async (name) => {
+      const { id } = await beta.call("show", { domain: "web" });
+      await new WasmHypervisor({ runDir: beta.runDir }).suspend(id);
+      expect((await sojourn(cluster.host(name), "drain", "beta")).code).toBe(1);
+      const undrained = await sojourn(cluster.host(name), "undrain", "beta");
+      expect(undrained).toMatchObject({ code: 0, stdout: expect.not.stringContaining("started web") });
+      expect(await beta.call("show", { domain: "web" })).toMatchObject({ state: "suspended" });
+      await beta.call("start", { domain: "web" });
+      await seenOn(beta);
+    },
+  );
 
   test("a domain on another host can be migrated over HTTP, which also shows the progress", async () => {
     const { url } = await sojournJson<{ url: string }>(alpha, "ui");

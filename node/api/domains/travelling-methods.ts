@@ -6,7 +6,7 @@
 
 import { commandLine } from "../../../protocol/command-text.ts";
 import { quietly } from "../../../protocol/errors.ts";
-import { DrainedFile } from "../../config/drained-file.ts";
+import { DrainedFile, type DrainNote } from "../../config/drained-file.ts";
 import { hostPaths } from "../../config/host-paths.ts";
 import type {
   Api,
@@ -25,6 +25,7 @@ import { NodeError } from "../../errors/errors.ts";
 import { nodeErrorOf } from "../../errors/told-errors.ts";
 import type { ApiDeps } from "../deps.ts";
 import { type DomainElsewhere, domainElsewhere, hostCalled } from "../names.ts";
+import { reportsOf } from "./domain-reports.ts";
 
 type Own = Pick<ApiHandlers, FarMethod>;
 type Asked<M extends FarMethod> = { method: M; params: Api[M]["params"]; call: ApiCall<M> };
@@ -121,9 +122,19 @@ async function drained(
   deps: ApiDeps,
   { host: query, caller }: { host: string | undefined; caller: Caller },
 ): Promise<Api["drained"]["result"]> {
-  const { self, dataDir, commands } = deps;
+  const { self, commands } = deps;
   const { host } = query === undefined || caller.kind === "host" ? { host: self } : hostCalled(deps, query);
-  if (host === self) return new DrainedFile(hostPaths(dataDir).drained).read();
+  if (host === self) return ownDrained(deps);
   const answer = await commands.send(host, { method: "drained", params: {}, by: callerName(caller) });
   return knownPart(METHODS.drained.result, answer);
+}
+
+/** Leaves out paused guests, which `start` would resume: another host may not know of the pause. */
+async function ownDrained(deps: ApiDeps): Promise<DrainNote[]> {
+  const notes = new DrainedFile(hostPaths(deps.dataDir).drained).read();
+  const records = (await deps.metadata.domains.list()).filter(({ id }) =>
+    notes.some(({ domain }) => domain === id),
+  );
+  const paused = (await reportsOf(deps, records)).filter(({ look }) => look?.hypervisorState === "suspended");
+  return notes.filter(({ domain }) => paused.every(({ record }) => record.id !== domain));
 }
