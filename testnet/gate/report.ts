@@ -29,7 +29,7 @@ export class Report {
     const minutes = open.reduce((sum, step) => sum + this.#minutesOf(step), 0);
     const counts = [
       `${passed.length} of ${this.#steps.length} steps passed`,
-      ...(carried.length > 0 ? [`${carried.length} carried over from earlier commits`] : []),
+      ...(carried.length > 0 ? [`${carried.length} carried over`] : []),
       ...(failed.length > 0 ? [`${failed.length} failed`] : []),
       ...(open.length > 0 ? [`${open.length} not run (about ${minutes} minutes)`] : []),
     ];
