@@ -4,7 +4,7 @@ import type { Action } from "../action.ts";
 import { adoptSettings, filesOn, statesOn, withPoint } from "../copies.ts";
 import { eventually, Fault } from "../fault.ts";
 import { includes, type State } from "../history.ts";
-import { HOSTS } from "../model.ts";
+import { HOSTS, NEIGHBOUR } from "../model.ts";
 import type { Operator } from "../operator.ts";
 import { textOf, untilMembersAgree } from "../report-checks.ts";
 import { command, OWNER, optionOf, type Step, step } from "../steps.ts";
@@ -12,6 +12,8 @@ import { command, OWNER, optionOf, type Step, step } from "../steps.ts";
 /** A failover takes about 30 s. */
 const FAILOVER_WITHIN_MS = 90_000;
 const EXIT_UNDECIDED = 4;
+/** The lost host's other VMs have no failover, so this advice is right for them. */
+const RECOVER_ADVICE = new RegExp(`sojourn recover(?! ${NEIGHBOUR})`);
 
 /** `lose power` or `lose everything`, which takes the host's disk too. `with beta` strikes a second host at once. */
 const lose: Action = {
@@ -76,7 +78,7 @@ async function followFailover(operator: Operator, { isPromised }: { isPromised: 
     for (const [index, host] of model.up.entries()) {
       if (details[index]!.restart?.state !== "electing") continue;
       const text = textOf(await site.call(host, "status", {}));
-      if (text.includes("sojourn recover")) advice = `${host} says: ${text}`;
+      if (RECOVER_ADVICE.test(text)) advice = `${host} says: ${text}`;
     }
     if (!isPromised && details.every(({ restart }) => restart?.state === "waits")) return undefined;
     throw new Fault(
