@@ -87,6 +87,12 @@ async function followFailover(operator: Operator, { isPromised }: { isPromised: 
     );
   }, FAILOVER_WITHIN_MS);
   if (winner === undefined) return;
+  // The guest runs a moment before its replication goes on, and `goOnFrom` takes the schedules as they are shown.
+  if (model.vm.schedules.has(winner))
+    await eventually(async () => {
+      const { protection = [] } = await operator.show(winner);
+      operator.expect(protection.length > 0, "false-settings", `the replication has ended on ${winner}`);
+    });
   await goOnFrom(operator, { host: winner, candidates: held.get(winner)!, sinceMs });
   operator.expect(
     advice === undefined,
