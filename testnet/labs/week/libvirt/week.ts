@@ -126,8 +126,19 @@ async function follow(operator: Operator, remedy: Step, within: Done): Promise<O
   within.followed = [...(within.followed ?? []), entry];
   const hasAction = isPossible(operator.model, remedy);
   const output = (hasAction ? await take(operator, remedy) : undefined) ?? (await operator.type(remedy));
+  if (!hasAction && verbOf(remedy) === "sojourn undrain") await noteUndrain(operator, remedy.host);
   entry.code = output.code;
   return output;
+}
+
+/** The action is only for a running VM. `undrain --back` fetches one that is off, too, and starts it if it has crashed. */
+async function noteUndrain(operator: Operator, host: string): Promise<void> {
+  const { model } = operator;
+  model.drained.delete(host);
+  const { hostName, state } = await operator.show(host);
+  if (hostName !== host) return;
+  if (host !== model.owner) model.movedTo(host);
+  model.isRunning ||= state === "running";
 }
 
 function resolved({ owner }: Model, given: Step): Step {
