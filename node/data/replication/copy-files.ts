@@ -3,6 +3,7 @@
 import { randomBytes } from "node:crypto";
 import { diskLayersOf } from "../../../protocol/layers.ts";
 import type { DomainDescription } from "../../../protocol/messages.ts";
+import { qcow2Names } from "../../../protocol/qcow2-names.ts";
 import { isPresent } from "../../../storage/files/missing.ts";
 import { sizeOfPath } from "../../../storage/files/path-size.ts";
 import type { Metadata } from "../../../storage/metadata/metadata.ts";
@@ -90,6 +91,15 @@ export function hasOtherBase(known: DomainRecord, domain: DomainDescription): bo
 export function isDescribed(record: DomainRecord, domain: DomainDescription): boolean {
   const keys = ["name", "hypervisor", "memoryBytes", "config"] as const;
   return keys.every((key) => record[key] === domain[key]) && haveSameVbds(record, domain);
+}
+
+/** Whether the disks have the same names, sizes, formats and base images. */
+export function haveSameDisks(known: DomainRecord, domain: DomainDescription): boolean {
+  return (
+    haveSameVbds(known, domain) &&
+    !hasOtherBase(known, domain) &&
+    `${qcow2Names(known)}` === `${qcow2Names(domain)}`
+  );
 }
 
 export function haveSameVbds(one: Vbds, other: Vbds): boolean {

@@ -14,6 +14,7 @@ import { HOLE_BLOCKS_MAX, type Point, stateAt } from "../../../protocol/points/m
 import { BLOCK_SIZE_BYTES, blockCountOf } from "../../../protocol/units.ts";
 import type { BlockStore } from "../../../storage/blocks/block-store.ts";
 import type { Metadata } from "../../../storage/metadata/metadata.ts";
+import type { DomainRecord } from "../../../storage/metadata/records.ts";
 import { untilAborted } from "../../../storage/turns.ts";
 import type { FaultPoints } from "../../errors/fault-points.ts";
 import { dataBytesOf } from "../../hypervisors/kernel/data-bytes.ts";
@@ -34,6 +35,7 @@ import type { CopyTarget } from "../transfer/copy.ts";
 import { lengthOf } from "../transfer/outbox.ts";
 import { Packer } from "../transfer/packing/packer.ts";
 import type { RateLimiter } from "../transfer/rate-limiter.ts";
+import { haveSameDisks } from "./copy-files.ts";
 import type { LackingCopies, LackingCopy } from "./lacking-copies.ts";
 import { compareDisk } from "./point-comparison.ts";
 import { PointTalk } from "./point-talk.ts";
@@ -58,6 +60,9 @@ export type OutgoingPointDeps = SnapshotDeps &
     addressOf(host: string): Promise<string>;
   };
 
+/** `domain`: the VM as it was described in the question. */
+export type FirstAnswer = { accepted: Accepted; domain: DomainRecord };
+
 /** The recovery point to send, and its receiver. */
 export type PointRequest = DifferencesRequest & {
   limiter: RateLimiter;
@@ -71,7 +76,7 @@ export type PointRequest = DifferencesRequest & {
    * By host: its first answer about a replica to which nothing was sent since. Each session marks the replica as receiving,
    * so only the first answer says that it is empty, or at the end of a generation.
    */
-  firstAnswers?: Map<string, Accepted>;
+  firstAnswers?: Map<string, FirstAnswer>;
   /** Freeze the guest's file systems for the snapshot. */
   quiesce?: boolean;
 };
@@ -235,8 +240,10 @@ export class OutgoingPoint {
         dataBytes: await dataBytesOf(files),
       });
       const first = firstAnswers?.get(protection.host);
-      const accepted = first?.session === answer.session ? first : answer;
-      firstAnswers?.set(protection.host, accepted);
+      // A libvirt VM's replica keeps its state while a point with other disks is incomplete.
+      const isValid = first?.accepted.session === answer.session && haveSameDisks(first.domain, domain);
+      const accepted = isValid ? first.accepted : answer;
+      firstAnswers?.set(protection.host, { accepted, domain });
       return await work(talk, accepted, bulk);
     } finally {
       await bulk.close();

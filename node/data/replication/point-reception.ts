@@ -17,7 +17,6 @@ import {
   type PointSenderMessage,
   stateAt,
 } from "../../../protocol/points/messages.ts";
-import { qcow2Names } from "../../../protocol/qcow2-names.ts";
 import { digestsOf } from "../../../storage/blocks/range-digests.ts";
 import type { WritableFile } from "../../../storage/files/writable-file.ts";
 import type { HeldState, KeptPointsRecord } from "../../../storage/metadata/point-records.ts";
@@ -41,6 +40,7 @@ import {
   hasMoreVbds,
   hasOtherBase,
   hasReplacedVbd,
+  haveSameDisks,
   haveSameVbds,
   isDescribed,
   prepareFiles,
@@ -561,15 +561,6 @@ export async function takeSchedules(deps: ReceptionDeps, told: Told): Promise<vo
   await kept
     .prune(domain, { keepMax })
     .catch((error: unknown) => log.warn("an older recovery point could not be deleted", { domain, error }));
-}
-
-/** Whether the disks have the same names, sizes, formats and base images. */
-function haveSameDisks(known: DomainRecord, domain: DomainDescription): boolean {
-  return (
-    haveSameVbds(known, domain) &&
-    !hasOtherBase(known, domain) &&
-    `${qcow2Names(known)}` === `${qcow2Names(domain)}`
-  );
 }
 
 function ownBlocksOf(held: KeptPointsRecord | undefined): OwnBlocks | undefined {

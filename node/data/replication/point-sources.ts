@@ -20,7 +20,7 @@ import type { HostDomains } from "../domains/host-domains.ts";
 import { stoppedDisks } from "../snapshot/disks.ts";
 import { WriteTracking } from "../snapshot/write-tracking.ts";
 import { LackingCopies, ReplicaLacks } from "./lacking-copies.ts";
-import type { Accepted } from "./replica-differences.ts";
+import type { FirstAnswer } from "./outgoing-point.ts";
 import { resumeSets, saveSets, trackFrom } from "./sets-at-stop.ts";
 import { type KeepLacks, StoredLacks, type StoredLacksDeps } from "./stored-lacks.ts";
 import { changeTerms, schedulesOf } from "./terms.ts";
@@ -32,7 +32,7 @@ type Rest = NonNullable<TermsRecord["rest"]>;
 export class PointSources {
   readonly #deps: PointSourcesDeps;
   readonly #stored: StoredLacks;
-  readonly #firstAnswers = new Map<string, Map<string, Accepted>>();
+  readonly #firstAnswers = new Map<string, Map<string, FirstAnswer>>();
   /** Several hosts may get their last point at the same time, and each adds itself to the list. */
   readonly #noting = new Turns();
 
@@ -48,8 +48,8 @@ export class PointSources {
   }
 
   /** See `PointRequest.firstAnswers`. */
-  firstAnswers(id: string): Map<string, Accepted> {
-    const answers = this.#firstAnswers.get(id) ?? new Map<string, Accepted>();
+  firstAnswers(id: string): Map<string, FirstAnswer> {
+    const answers = this.#firstAnswers.get(id) ?? new Map<string, FirstAnswer>();
     this.#firstAnswers.set(id, answers);
     return answers;
   }
