@@ -65,12 +65,12 @@ export const REPLICATION_ERRORS = {
         ? `the next point repairs the replica. If the VM is off, ${toType`sojourn protect ${domain} --on ${host}`} on its host asks for one; ${REPEAT_SCHEDULE}`
         : `${way === "adopt" ? `${toType`sojourn points ${domain}`} lists the other replicas; ` : ""}the same command with ${toType`--point ${point}`} uses the disks as they are`,
   ),
-  POINTS_KEPT: entry<{ domain: string; host: string; what: string; reason?: string }>(
+  POINTS_KEPT: entry<{ domain: string; host: string; what: string; reason?: string; missing?: string }>(
     1,
-    "The destination has no room to set aside the VM's older points, which a migration would destroy.",
+    "The destination cannot set aside the VM's older points, which a migration would destroy.",
     ({ domain, host, what, reason }) =>
       `${host} keeps ${what} of ${domain}, which would be lost${reason === undefined ? "" : `, and cannot save a copy first: ${reason}`}`,
-    ({ domain, host }) =>
-      `make room on ${host}, or ${toType`sojourn migrate ${domain} ${host} --drop-points`} deletes those recovery points`,
+    ({ domain, host, missing }) =>
+      `${missing === undefined ? "make room" : "put that file back"} on ${host}, or ${toType`sojourn migrate ${domain} ${host} --drop-points`} deletes those recovery points`,
   ),
 };

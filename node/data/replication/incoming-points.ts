@@ -155,9 +155,9 @@ export class IncomingPoints {
     return this.#aside.pin(domain, request);
   }
 
-  /** Throws POINTS_KEPT if a guest on the replica would destroy points, and there is no room to set them aside. */
+  /** Throws POINTS_KEPT if a guest on the replica would destroy points, and they cannot be set aside. */
   refuseToLose(domain: { id: string }): Promise<void> {
-    return this.#aside.refuseWithoutRoom(domain.id);
+    return this.#aside.refuseToLose(domain.id);
   }
 
   /** See `KeptPoints.keepIfLost`. Call this before `setAside`. */

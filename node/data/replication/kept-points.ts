@@ -213,15 +213,16 @@ export class KeptPoints {
   }
 
   /**
-   * Drops the states that `keep` no longer covers, and those that `isGivenUp` selects. Pinned states stay. `keepMax`
-   * lowers `keep` first.
+   * Drops the states that `keep` no longer covers, and those that `isGivenUp` selects. Pinned states stay, unless
+   * they are given up with `endsReaders`. `keepMax` lowers `keep` first.
    */
   async prune(
     domain: string,
     {
       isGivenUp = () => false,
+      endsReaders = false,
       keepMax = Infinity,
-    }: { isGivenUp?(state: HeldState): boolean; keepMax?: number } = {},
+    }: { isGivenUp?(state: HeldState): boolean; endsReaders?: boolean; keepMax?: number } = {},
   ): Promise<void> {
     await this.#change(domain, async () => {
       const found = await heldStates(this.#deps, domain);
@@ -229,7 +230,8 @@ export class KeptPoints {
       const held = { ...found, keep: Math.min(found.keep, keepMax) };
       const { ownEndUntilMs, isLaterState: _isLater, ...ordinary } = held.newest;
       const isEndGivenUp = ownEndUntilMs !== undefined && isGivenUp(held.newest);
-      const stays = this.#staying({ ...held, older: held.older.filter((state) => !isGivenUp(state)) });
+      const isNeeded = this.#staying({ ...held, older: held.older.filter((state) => !isGivenUp(state)) });
+      const stays = (state: OlderState): boolean => isNeeded(state) && !(endsReaders && isGivenUp(state));
       if (held.older.every(stays) && !isEndGivenUp) return undefined;
       const older: OlderState[] = [];
       for (const state of held.older.toReversed()) {

@@ -221,10 +221,14 @@ export class PointReception {
     };
   }
 
-  /** Whether the replica's points go, because the VM has other disks. First saves those that no other host has. */
+  /**
+   * Whether the replica's points go, because the VM has other disks or a file is missing. First saves those that no
+   * other host has.
+   */
   async #losesPoints(known: DomainRecord): Promise<boolean> {
     const { domain } = this.#begin;
-    const isOther = hasReplacedVbd(known, domain) || hasOtherBase(known, domain);
+    const isComplete = await isUntouched(this.#deps.metadata, known, "unknown");
+    const isOther = !isComplete || hasReplacedVbd(known, domain) || hasOtherBase(known, domain);
     if (!isOther && !hasMoreVbds(known, domain)) return false;
     return (await moveLastStatesAside(this.#deps, domain)) || isOther;
   }

@@ -3,12 +3,10 @@
  * complete, the replica keeps its former disks and settings, so a failover still finds a complete VM.
  */
 
-import { toType } from "../../../protocol/command-text.ts";
 import type { DomainDescription, VbdDescription } from "../../../protocol/messages.ts";
 import type { HeldFile } from "../../../storage/files/held-file.ts";
 import type { Commit } from "../../../storage/metadata/migration-journal.ts";
 import type { DomainRecord, VbdRecord } from "../../../storage/metadata/records.ts";
-import { NodeError } from "../../errors/errors.ts";
 import type { Hypervisor } from "../../hypervisors/hypervisor.ts";
 import { disksOfOtherForm, nextCopy, replaceCopies } from "../domains/copies/other-forms.ts";
 import { forgetFormerNames, type Renames, renamesOf } from "../domains/copies/renamed-copies.ts";
@@ -19,6 +17,7 @@ import type { ReceptionRoom } from "../transfer/reception-room.ts";
 import { prepareFiles } from "./copy-files.ts";
 import type { CopyStateDeps } from "./copy-state.ts";
 import type { KeptPoints } from "./kept-points.ts";
+import { setAsideBeforePoint } from "./last-states.ts";
 import type { SetAsidePoints } from "./set-aside.ts";
 
 export type RearrangementDeps = CopyStateDeps & {
@@ -100,7 +99,8 @@ export class Rearrangement {
     beforeGrowth: () => Promise<void>,
   ): Promise<{ files: readonly VbdRecord[]; vbds: VbdRecord[]; created: string[] }> {
     const domain = this.#domain;
-    await this.#setOlderPointsAside();
+    // No undo log leads from the new disks back to the older points.
+    await setAsideBeforePoint(this.#host, domain);
     const next: VbdRecord[] = [];
     for (const vbd of domain.vbds)
       if (this.#replaced.includes(vbd.name)) next.push(await nextCopy(this.#host, domain, vbd));
@@ -140,22 +140,5 @@ export class Rearrangement {
       .catch((error: unknown) =>
         log.warn("base images that a VM no longer uses could not be deleted", { domain: id, error }),
       );
-  }
-
-  /** Sets the older points aside, because no undo log leads from the new disks back to them. Throws PEER_REFUSED. */
-  async #setOlderPointsAside(): Promise<void> {
-    const { aside, hostName: host } = this.#host;
-    const { id, name } = this.#domain;
-    try {
-      // Keep the points that were set aside last, too. A libvirt snapshot and its commit each change the disks, and the
-      // user needs the points from before both.
-      await aside.add(id, { sparesNewest: true });
-    } catch (error) {
-      if (!(error instanceof NodeError) || error.code !== "POINTS_KEPT") throw error;
-      const why = (error.detail as { reason: string }).reason;
-      const remedy = `free some space there, or delete the older points with ${toType`sojourn protect ${name} --on ${host} --keep 1`}, with the schedule's other options`;
-      const reason = `the VM has other disks now, and its older points cannot be set aside: ${why}; ${remedy}`;
-      throw new NodeError("PEER_REFUSED", { host, reason });
-    }
   }
 }

@@ -86,6 +86,8 @@ export type Shelf = z.infer<typeof Manifest> & { folder: string };
 type Plan = {
   domain: DomainRecord;
   files: (CopyFile & VbdRecord)[];
+  /** One of `files` that is not there. Nothing can be set aside then, and the others must not be overwritten. */
+  missing: string | undefined;
   lost: HeldState[];
   live: KeptPointsRecord;
   skipped: OlderState[];
@@ -116,12 +118,12 @@ export class SetAsidePoints {
     return shelves.sort((a, b) => b.held.newest.atMs - a.held.newest.atMs);
   }
 
-  /**
-   * Throws POINTS_KEPT if the replica has points that a guest would destroy, and there is no room to set them aside.
-   */
-  async refuseWithoutRoom(domain: string): Promise<void> {
+  /** Throws POINTS_KEPT if the replica has points that a guest would destroy, and they cannot be set aside. */
+  async refuseToLose(domain: string): Promise<void> {
     const plan = await this.#plan(domain, {});
-    if (plan !== undefined) await this.#refuseWithoutRoom(plan);
+    if (plan === undefined) return;
+    await this.#refuseIncomplete(plan);
+    await this.#refuseWithoutRoom(plan);
   }
 
   /**
@@ -131,7 +133,10 @@ export class SetAsidePoints {
   add(domain: string, options: SetAsideOptions = {}): Promise<{ saved: HeldState[]; lost?: PointsLost }> {
     const { kept, metadata, self, paths, clock, log } = this.#deps;
     return this.#lock.run(domain, async () => {
-      if ((await this.#plan(domain, options)) === undefined) return { saved: [] };
+      const first = await this.#plan(domain, options);
+      if (first === undefined) return { saved: [] };
+      // Refuse before a missing file counts as another program's write: it may be put back unchanged.
+      await this.#refuseIncomplete(first);
       await kept.noteForeignWrite(domain);
       const plan = await this.#plan(domain, options);
       if (plan === undefined) return { saved: [] };
@@ -260,7 +265,7 @@ export class SetAsidePoints {
           path: folder,
           bytes: await bytesOfFolder(folder),
           generation: point?.generation ?? generation,
-          reason: `${points}, set aside when the VM came here, kept until ${new Date(untilMs).toISOString().slice(0, 10)}${sooner}`,
+          reason: `${points}, set aside and kept until ${new Date(untilMs).toISOString().slice(0, 10)}${sooner}`,
         });
       }
     }
@@ -304,10 +309,14 @@ export class SetAsidePoints {
     const lost = preciousOf(live, clock.wallMs()).filter(only);
     if (lost.length === 0) return undefined;
     const safe = (await this.shelves(id)).flatMap(({ held }) => statesOf(held));
-    if (lost.every((state) => safe.some((each) => isSameState(each, state)))) return undefined;
+    const unsaved = lost.filter((state) => !safe.some((each) => isSameState(each, state)));
+    if (unsaved.length === 0) return undefined;
     const domain = (await metadata.domains.get(id))!;
     const files = await domains.vbds.filesOf(domain);
-    if (!files.every(({ path }) => isPresent(path))) return undefined;
+    const missing = files.filter(({ path }) => !isPresent(path));
+    // Without one of the files, no undo log can be read. But the other files may themselves be a last state.
+    const hasRemains = unsaved[0] === live.newest && missing.length < files.length;
+    if (missing.length > 0 && !hasRemains) return undefined;
     const all = statesOf(live);
     // When ordinary points are set aside, include the newest point. If only this host's last state as owner is set
     // aside, store it as plain images without undo logs.
@@ -318,12 +327,19 @@ export class SetAsidePoints {
     return {
       domain,
       files,
+      missing: missing[0]?.path,
       lost,
       live,
       skipped: needed.slice(0, first),
       held: { domain: id, keep: live.keep, newest, older: needed.slice(first) },
       bytes: bytesIn([...files.map(({ path }) => path), ...logs]),
     };
+  }
+
+  async #refuseIncomplete(plan: Plan): Promise<void> {
+    if (plan.missing === undefined) return;
+    await this.#deps.domains.vbds.gate.refuseUnmounted(plan.files);
+    throw this.#refusal(plan, `${plan.missing} is missing`);
   }
 
   async #refuseWithoutRoom(plan: Plan): Promise<void> {
@@ -335,7 +351,7 @@ export class SetAsidePoints {
     );
   }
 
-  #refusal({ domain, lost }: Plan, reason: string): NodeError {
+  #refusal({ domain, lost, missing }: Plan, reason: string): NodeError {
     const older = lost.filter(({ ownEndUntilMs }) => ownEndUntilMs === undefined).length;
     const later = lost.filter(({ isLaterState }) => isLaterState).length;
     const what = [
@@ -343,7 +359,13 @@ export class SetAsidePoints {
       ...(later > 0 ? ["a later state"] : []),
       ...(older + later < lost.length ? ["its own last state from before the adoption"] : []),
     ].join(" and ");
-    return new NodeError("POINTS_KEPT", { domain: domain.name, host: this.#deps.hostName, what, reason });
+    const names = { domain: domain.name, host: this.#deps.hostName };
+    return new NodeError("POINTS_KEPT", {
+      ...names,
+      what,
+      reason,
+      ...(missing !== undefined && { missing }),
+    });
   }
 
   async #copy(

@@ -609,6 +609,59 @@ test("without room for the own end, a point that lacks a disk is refused until `
   expect(await setAsideFolders(hosts.beta.paths, ID)).toEqual([]);
 });
 
+test("an own end that is being read when a disk goes is served from the complete copy", async () => {
+  await keepOwnEnd();
+  await send(2, 3);
+  const ends: string[] = [];
+  await hosts.points.pin(ID, { point: "3.1", onEnd: async (reason) => void ends.push(reason) });
+  await setVbds(["root"]);
+  await hosts.send({ keep: 3 });
+  await hosts.points.stop();
+  expect(ends).toHaveLength(1);
+  await expectSetAside(["3.1"]);
+});
+
+describe("a replica that is at its own end, and lacks a file,", () => {
+  const fileOf = (disk) => hosts.beta.paths.vbdFile(ID, disk);
+  beforeEach(async () => {
+    await keepOwnEnd();
+    renameSync(fileOf("data"), `${fileOf("data")}.rescued`);
+    await hosts.write(0, 0, 77);
+  });
+
+  test("takes neither a point nor the VM until the file is back", async () => {
+    await expect(hosts.send()).rejects.toThrow(
+      /data\.raw is missing; put that file back.*`sojourn purge web`/,
+    );
+    await hosts.points.stop();
+    const refusal = { code: "POINTS_KEPT", remedy: expect.stringContaining("put that file back") };
+    await expect(hosts.points.refuseToLose({ id: ID })).rejects.toMatchObject(refusal);
+    await expect(hosts.points.setAside(ID, new AbortController().signal)).rejects.toMatchObject(refusal);
+    renameSync(`${fileOf("data")}.rescued`, fileOf("data"));
+    await send(1, 1);
+    const pin = await hosts.points.pin(ID, { point: "3.1", onEnd });
+    expect([contentsOf(pin), pin.state.isChanged]).toEqual([wholes.get("3.1"), undefined]);
+    await pin.release();
+  });
+
+  test.each([
+    { after: "`purge`", giveUp: () => hosts.points.removeLeftOver(ID) },
+    { after: "the loss of its other file", giveUp: () => rmSync(fileOf("root")) },
+  ])("is made again after $after", async ({ giveUp }) => {
+    await giveUp();
+    await hosts.send();
+    expect(digests(hosts.beta.disks())).toEqual(digests(hosts.alpha.disks()));
+  });
+});
+
+test("a replica that has gone on from its own end is made again if it lacks a file", async () => {
+  await keepOwnEnd();
+  await send(1, 1);
+  rmSync(hosts.beta.paths.vbdFile(ID, "data"));
+  await send(1, 1);
+  expect([await names(), digests(hosts.beta.disks())]).toEqual([["3.3"], wholes.get("3.3")]);
+});
+
 test("newer points that are set aside replace older ones, and without room the VM is refused", async () => {
   await send(2, 2);
   await hosts.points.setAside(ID, new AbortController().signal);
