@@ -108,13 +108,13 @@ test("a VM whose source is lost in post-copy is reported, given up, and adopted 
       code: 2,
       stderr: expect.stringContaining(lacks),
     });
+    expect(await sojourn(host, "recover", "web")).toMatchObject({
+      code: 4,
+      stdout: expect.stringMatching(
+        /`sojourn revoke alpha --force`.*`sojourn destroy web --purge --only-copy` on beta/,
+      ),
+    });
   }
-  expect(await sojourn(beta, "recover", "web")).toMatchObject({
-    code: 4,
-    stdout: expect.stringMatching(
-      /`sojourn revoke alpha --force`.*`sojourn destroy web --purge --only-copy` on beta/,
-    ),
-  });
   // A source that is only silent may come back.
   await refusal(beta, GIVE_UP, "MIGRATION_BUSY");
 

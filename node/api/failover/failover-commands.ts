@@ -110,8 +110,8 @@ export async function recoverGuarded(deps: ApiDeps, query: string): Promise<Reco
   if (restart.takesOver === undefined && !["cut-off", "restarting"].includes(restart.state))
     return { ...report, advice: `${restart.says}. ${report.advice}` };
   const { adoption: _adoption, ...rest } = report;
-  return {
-    ...rest,
-    advice: `it has automatic failover: ${[restart.says, restart.remedy ?? []].flat().join("; ")}`,
-  };
+  const failover = `it has automatic failover: ${[restart.says, restart.remedy ?? []].flat().join("; ")}`;
+  // The voters decide in place of the operator. But they do not mend what the advice warns of at its end.
+  const [warnings] = report.advice?.match(/WARNING: .*/s) ?? [];
+  return { ...rest, advice: warnings === undefined ? failover : `${failover}. ${warnings}` };
 }

@@ -64,7 +64,8 @@ type Outcome = {
   mine: Testimony;
   /** The VM's owner: the host that claims it under the highest generation, a number that grows with each move. */
   claim: Testimony["claim"];
-  isPeerSilent: boolean;
+  /** Undefined if the other host does not answer. */
+  theirs: Testimony | undefined;
 };
 
 type Ends = {
@@ -302,16 +303,30 @@ export class Recovery {
     const peer = this.#peerOf(id, first);
     const turns = await this.#turns(id, { peer, mayAsk: true, adopt });
     const { found, did, decision, mine } = turns;
+    const owners = await this.#recoverArrival(id, turns);
+    if (owners !== undefined) return owners;
     const newer = decision.do === "wait" ? await newerCopy(this.#deps, id, mine) : undefined;
     const outcome = outcomeOf({ ...turns, name, newer }, this.#deps);
     const older = await olderStateOf(this.#deps, id);
     if (older !== undefined) found.push(describeStates(older, this.#deps.nameOf));
-    const mayLack = turns.isPeerSilent && turns.mine.incoming?.missingBlocks !== 0;
+    const mayLack = turns.theirs === undefined && mine.incoming?.missingBlocks !== 0;
     const lacks = mayLack ? await this.#lostSourceWarning(id) : undefined;
     const advice = [outcome.advice, warning, lacks].filter((part) => part !== undefined).join(". ");
     // `wait` tells the user that all is not well, as for any migration whose other end is silent.
     const decided = lacks !== undefined && decision.do === "nothing" ? "wait" : decision.do;
     return { domain: id, name, found, did, decision: decided, ...outcome, advice };
+  }
+
+  /** Asks the VM's owner if the VM is still in post-copy from a third host: only the owner knows whether that goes on. */
+  async #recoverArrival(
+    id: string,
+    { decision, did, claim, theirs }: Outcome,
+  ): Promise<RecoverReport | undefined> {
+    const { self, asker } = this.#deps;
+    if (decision.do !== "nothing" || did.length > 0 || theirs === undefined) return undefined;
+    const { host, incoming } = theirs;
+    if (claim?.owner !== host || incoming?.phase !== "owner" || incoming.peer === self) return undefined;
+    return asker.recover(host, id, AbortSignal.timeout(TURN_TIMEOUT_MS));
   }
 
   async #lostSourceWarning(id: string): Promise<string | undefined> {
@@ -476,7 +491,7 @@ export class Recovery {
       const ends = await this.#ends(id, liars.length === 0 ? peer : undefined, liars);
       const { mine, decision, claim } = ends;
       if (turn === 0) found.push(...told(ends, this.#deps));
-      const end = { did, found, decision, mine, claim, isPeerSilent: ends.theirs === undefined };
+      const end = { did, found, decision, mine, claim, theirs: ends.theirs?.testimony };
       const adopted = adopt === undefined ? undefined : await this.#adopt(id, ends, adopt);
       adopt = undefined;
       if (adopted !== undefined) {

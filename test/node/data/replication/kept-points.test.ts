@@ -622,7 +622,7 @@ test("an own end that is being read when a disk goes is served from the complete
 });
 
 describe("a replica that is at its own end, and lacks a file,", () => {
-  const fileOf = (disk) => hosts.beta.paths.vbdFile(ID, disk);
+  const fileOf = (disk: string) => hosts.beta.paths.vbdFile(ID, disk);
   beforeEach(async () => {
     await keepOwnEnd();
     renameSync(fileOf("data"), `${fileOf("data")}.rescued`);
