@@ -4,6 +4,7 @@ import { execFileSync, spawnSync } from "node:child_process";
 import { mkdirSync, mkdtempSync, rmSync, writeFileSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
+import { loopWithDiscards } from "./loop-devices.ts";
 
 const SIZE_BYTES = 16 << 20;
 
@@ -22,7 +23,13 @@ export class ThinDisk {
     execFileSync("mkfs.ext4", ["-q", "-F", "-b", "4096", "-E", "nodiscard,lazy_itable_init=0", image]);
     // The journal and the inodes need their space in advance, or the file system would become read-only.
     execFileSync("fallocate", ["-l", `${SIZE_BYTES}`, image]);
-    execFileSync("mount", ["-o", "loop", image, this.path]);
+    const device = loopWithDiscards(image);
+    try {
+      execFileSync("mount", [device, this.path]);
+    } finally {
+      // The kernel puts this off until the file system is unmounted.
+      execFileSync("losetup", ["--detach", device]);
+    }
   }
 
   /** From now on, the pool has no space for blocks that the file system does not use yet. */

@@ -4,9 +4,9 @@ import { mkdtempSync, readFileSync, rmSync, truncateSync, writeFileSync } from "
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { afterEach, beforeEach, describe, expect, it } from "vitest";
-import { forgetLoop, refusesDiscards } from "../../../../node/hypervisors/kernel/loop-device.ts";
 import { TRACKER_SOURCE_SHA256 } from "../../../../node/hypervisors/kernel/tracker-program.ts";
 import { BPF_FOLDER, WriteTracker } from "../../../../node/hypervisors/kernel/write-tracker.ts";
+import { loopWithDiscards } from "../../../loop-devices.ts";
 
 const SIZE_BYTES = 300 * 2 ** 20;
 /** The partition's first sector on its disk. */
@@ -26,18 +26,6 @@ it("the compiled program of the write tracker belongs to the present source", ()
   expect(createHash("sha256").update(source).digest("hex")).toBe(TRACKER_SOURCE_SHA256);
 });
 
-/** Passes over free devices on which another test has switched discards off: some kernels keep that for good. */
-function loopWithDiscards(file: string, triesLeft = 16): string {
-  const disk = execFileSync("losetup", ["-P", "--find", "--show", file], { encoding: "utf8" }).trim();
-  if (!refusesDiscards(disk) || triesLeft === 0) return disk;
-  try {
-    return loopWithDiscards(file, triesLeft - 1);
-  } finally {
-    execFileSync("losetup", ["--detach", disk]);
-    forgetLoop(disk);
-  }
-}
-
 describe.skipIf(!canTrack)("with the kernel's write tracker on partitions", () => {
   let folder: string;
   let disks: string[];
@@ -49,7 +37,7 @@ describe.skipIf(!canTrack)("with the kernel's write tracker on partitions", () =
       const file = join(folder, name);
       writeFileSync(file, "");
       truncateSync(file, FIRST_SECTOR * 512 + SIZE_BYTES);
-      return loopWithDiscards(file);
+      return loopWithDiscards(file, ["--partscan"]);
     });
     devices = disks.map((disk) => {
       execFileSync("addpart", [disk, "1", `${FIRST_SECTOR}`, `${SIZE_BYTES / 512}`]);
