@@ -517,13 +517,14 @@ export class LibvirtHypervisor implements Hypervisor, Adoption, Compatibility, M
     try {
       const isRunning = state === "running";
       const openStream = (): ReturnType<LibvirtSockets["openStream"]> => sockets.openStream(uuid);
-      const memory = await QemuOutgoingMemory.begin(client, {
+      const options = {
         isRunning,
         openStream,
         unaskedStopMs: UNASKED_STOP_MS,
         cacheBytesMax: hasMemoryLimit(await this.#xmlOf(uuid)) ? 0 : cacheBytesMax,
-      });
-      return new LibvirtOutgoingMemory(memory, { uuid, client, leaves, stays, frozen: this.#frozen });
+      };
+      const leaving = { uuid, client, leaves, stays, frozen: this.#frozen };
+      return await LibvirtOutgoingMemory.begin(() => QemuOutgoingMemory.begin(client, options), leaving);
     } catch (error) {
       await stays();
       throw error;

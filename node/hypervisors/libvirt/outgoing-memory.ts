@@ -24,6 +24,22 @@ export function hasMemoryLimit(xml: string): boolean {
   return elementsAt(parseXml(xml), "memtune", "hard_limit").length > 0;
 }
 
+/** Notices when QEMU itself resumes the guest, as it does when a migration that had stopped the guest is given up. */
+class ResumeWatch {
+  wasResumedByQemu = false;
+  readonly stop: () => void;
+
+  constructor(client: QmpClient) {
+    let hasStopped = false;
+    this.stop = client.onEvent(({ event, data: { status } }) => {
+      if (event === "STOP") hasStopped = true;
+      if (event !== "MIGRATION" || !["completed", "cancelled", "failed"].includes(String(status))) return;
+      if (hasStopped) this.wasResumedByQemu = status !== "completed";
+      hasStopped = false;
+    });
+  }
+}
+
 export class LibvirtOutgoingMemory implements OutgoingMemory {
   /** The switch takes longer with libvirt: its VMs have many devices, and it must end its restore before it resumes. */
   readonly switchMs = 400;
@@ -32,20 +48,26 @@ export class LibvirtOutgoingMemory implements OutgoingMemory {
   #isFrozen = false;
   /** The disk write (`leaves`) with which `freeze` begins. `thaw` and `cancel` wait for it. */
   #recording: Promise<void> | undefined;
-  /** True if QEMU itself has resumed the guest, as it does when a migration that had stopped the guest is given up. */
-  #wasResumedByQemu = false;
-  readonly #stopListening: () => void;
+  readonly #resumes: ResumeWatch;
 
-  constructor(memory: QemuOutgoingMemory, deps: LeavingDeps) {
+  private constructor(memory: QemuOutgoingMemory, deps: LeavingDeps, resumes: ResumeWatch) {
     this.#memory = memory;
     this.#deps = deps;
-    let hasStopped = false;
-    this.#stopListening = deps.client.onEvent(({ event, data: { status } }) => {
-      if (event === "STOP") hasStopped = true;
-      if (event !== "MIGRATION" || !["completed", "cancelled", "failed"].includes(String(status))) return;
-      if (hasStopped) this.#wasResumedByQemu = status !== "completed";
-      hasStopped = false;
-    });
+    this.#resumes = resumes;
+  }
+
+  static async begin(
+    beginStream: () => Promise<QemuOutgoingMemory>,
+    deps: LeavingDeps,
+  ): Promise<LibvirtOutgoingMemory> {
+    // Listen first: QEMU may stop a small, idle guest before libvirt has passed on the answer to `migrate`.
+    const resumes = new ResumeWatch(deps.client);
+    try {
+      return new LibvirtOutgoingMemory(await beginStream(), deps, resumes);
+    } catch (error) {
+      resumes.stop();
+      throw error;
+    }
   }
 
   get stream(): AsyncIterable<Uint8Array> {
@@ -109,9 +131,9 @@ export class LibvirtOutgoingMemory implements OutgoingMemory {
     try {
       await this.#memory.cancel(options);
       // Ignore the error: QEMU has ended, and the VM's state says so.
-      if (stays && this.#wasResumedByQemu) await this.#lockDisks().catch(() => undefined);
+      if (stays && this.#resumes.wasResumedByQemu) await this.#lockDisks().catch(() => undefined);
     } finally {
-      this.#stopListening();
+      this.#resumes.stop();
       if (stays) await this.#deps.stays();
     }
   }
@@ -119,7 +141,7 @@ export class LibvirtOutgoingMemory implements OutgoingMemory {
   /** libvirt releases its locks on the disks whenever the guest stops, and takes them again only in its own resume. */
   async #lockDisks(): Promise<void> {
     const { client } = this.#deps;
-    this.#wasResumedByQemu = false;
+    this.#resumes.wasResumedByQemu = false;
     if ((await client.execute("query-status")).status !== "running") return;
     await client.execute("stop");
     await client.execute("cont");

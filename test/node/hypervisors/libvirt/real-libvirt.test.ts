@@ -223,9 +223,14 @@ describe.skipIf(LACK !== undefined)(`a real libvirt${LACK ? ` (this machine lack
       stays: nothing,
       frozen: { watch: nothing, release: nothing },
     };
-    const memory = new LibvirtOutgoingMemory(await QemuOutgoingMemory.begin(client, options), parts);
-    const reading = finished(Readable.from(memory.stream).resume());
-    await stopped;
+    let reading: Promise<void> | undefined;
+    // libvirt may report the stop before it passes on the answer to `migrate`.
+    const memory = await LibvirtOutgoingMemory.begin(async () => {
+      const begun = await QemuOutgoingMemory.begin(client, options);
+      reading = finished(Readable.from(begun.stream).resume());
+      await stopped;
+      return begun;
+    }, parts);
     await memory.cancel({ mayRun: true });
     await reading;
     expect([await hypervisor.status(ID), isDiskLocked()]).toEqual([{ state: "running" }, true]);
