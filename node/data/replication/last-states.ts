@@ -36,15 +36,33 @@ export async function moveLastStatesAside(deps: Deps, domain: DomainDescription)
 }
 
 /** Sets aside the states that `only` selects, by default all that are wanted. Throws PEER_REFUSED. */
-export async function setAsideBeforePoint(
-  { kept, aside, clock, hostName: host }: Deps,
-  { id, name }: DomainDescription,
+export function setAsideBeforePoint(
+  deps: Deps,
+  domain: DomainDescription,
   only?: (state: State) => boolean,
 ): Promise<void> {
+  // Keep the points that were set aside last, too. A libvirt snapshot and its commit each change the disks, and the
+  // user needs the points from before both.
+  return orRefusePoint(
+    deps,
+    domain,
+    deps.aside.add(domain.id, { sparesNewest: true, ...(only && { only }) }),
+  );
+}
+
+/** Throws PEER_REFUSED if a path of the replica leads to other data, and its other files are a last state. */
+export function refuseForeignLastState(deps: Deps, domain: DomainDescription): Promise<void> {
+  return orRefusePoint(deps, domain, deps.aside.refuseToForget(domain.id));
+}
+
+/** Turns POINTS_KEPT, whose remedy is for a migration, into the refusal of a point. */
+async function orRefusePoint(
+  { kept, clock, hostName: host }: Deps,
+  { id, name }: DomainDescription,
+  step: Promise<unknown>,
+): Promise<void> {
   try {
-    // Keep the points that were set aside last, too. A libvirt snapshot and its commit each change the disks, and the
-    // user needs the points from before both.
-    await aside.add(id, { sparesNewest: true, ...(only && { only }) });
+    await step;
   } catch (error) {
     if (!(error instanceof NodeError) || error.code !== "POINTS_KEPT") throw error;
     const { what, reason: why, missing } = error.detail as { what: string; reason: string; missing?: string };

@@ -57,7 +57,7 @@ import {
 } from "./copy-state.ts";
 import { contentsOf } from "./foreign-writes.ts";
 import type { KeptPoints } from "./kept-points.ts";
-import { moveLastStatesAside } from "./last-states.ts";
+import { moveLastStatesAside, refuseForeignLastState } from "./last-states.ts";
 import { say } from "./point-link.ts";
 import { Rearrangement, type RearrangementDeps } from "./rearrangement.ts";
 import { ReplicaWriter } from "./replica-writer.ts";
@@ -140,6 +140,7 @@ export class PointReception {
     await this.#deps.domains.vbds.gate.refuseUnmounted(
       stored.filter(({ name }) => domain.vbds.some((vbd) => vbd.name === name)),
     );
+    await refuseForeignLastState(this.#deps, domain);
     await forgetForeignPaths(this.#deps, domain.id);
     const { record, isTouched } = await this.#presentRecord(known);
     const isOwn = record !== undefined && !isTouched && this.#isOwn(record, known);

@@ -86,8 +86,10 @@ export type Shelf = z.infer<typeof Manifest> & { folder: string };
 type Plan = {
   domain: DomainRecord;
   files: (CopyFile & VbdRecord)[];
-  /** One of `files` that is not there. Nothing can be set aside then, and the others must not be overwritten. */
-  missing: string | undefined;
+  /** The paths of `files` that are not there. */
+  missing: string[];
+  /** True if `files` themselves are a last or later state, of which there is no other copy. */
+  areFilesPrecious: boolean;
   lost: HeldState[];
   live: KeptPointsRecord;
   skipped: OlderState[];
@@ -123,7 +125,17 @@ export class SetAsidePoints {
     const plan = await this.#plan(domain, {});
     if (plan === undefined) return;
     await this.#refuseIncomplete(plan);
+    await this.#refuseForeign(plan);
     await this.#refuseWithoutRoom(plan);
+  }
+
+  /**
+   * Throws POINTS_KEPT if the replica is at a last state, and one of its paths leads to other data. Call it before that
+   * path is forgotten: afterwards the file cannot be put back.
+   */
+  async refuseToForget(domain: string): Promise<void> {
+    const plan = await this.#plan(domain, {});
+    if (plan !== undefined) await this.#refuseForeign(plan);
   }
 
   /**
@@ -313,9 +325,10 @@ export class SetAsidePoints {
     if (unsaved.length === 0) return undefined;
     const domain = (await metadata.domains.get(id))!;
     const files = await domains.vbds.filesOf(domain);
-    const missing = files.filter(({ path }) => !isPresent(path));
-    // Without one of the files, no undo log can be read. But the other files may themselves be a last state.
-    const hasRemains = unsaved[0] === live.newest && missing.length < files.length;
+    const missing = files.map(({ path }) => path).filter((path) => !isPresent(path));
+    // Without one of the files, no state can be pinned. But the other files may themselves be a last state.
+    const areFilesPrecious = unsaved[0] === live.newest;
+    const hasRemains = areFilesPrecious && missing.length < files.length;
     if (missing.length > 0 && !hasRemains) return undefined;
     const all = statesOf(live);
     // When ordinary points are set aside, include the newest point. If only this host's last state as owner is set
@@ -327,7 +340,8 @@ export class SetAsidePoints {
     return {
       domain,
       files,
-      missing: missing[0]?.path,
+      missing,
+      areFilesPrecious,
       lost,
       live,
       skipped: needed.slice(0, first),
@@ -336,10 +350,23 @@ export class SetAsidePoints {
     };
   }
 
+  /** Nothing can be set aside if a file is missing, and the others must not be overwritten. */
   async #refuseIncomplete(plan: Plan): Promise<void> {
-    if (plan.missing === undefined) return;
+    const [missing] = plan.missing;
+    if (missing === undefined) return;
     await this.#deps.domains.vbds.gate.refuseUnmounted(plan.files);
-    throw this.#refusal(plan, `${plan.missing} is missing`);
+    throw this.#refusal(plan, `${missing} is missing`, missing);
+  }
+
+  /** Like `#refuseIncomplete`, for a path that leads to other data. Does not refuse if no disk is left to keep. */
+  async #refuseForeign(plan: Plan): Promise<void> {
+    if (!plan.areFilesPrecious) return;
+    const present = plan.files.filter(({ path }) => !plan.missing.includes(path));
+    const foreign: string[] = [];
+    for (const file of present)
+      if ((await this.#deps.domains.vbds.gate.examine(file)).foreign !== undefined) foreign.push(file.path);
+    if (foreign.length > 0 && foreign.length < present.length)
+      throw this.#refusal(plan, `${foreign[0]} leads to other data`, foreign[0]);
   }
 
   async #refuseWithoutRoom(plan: Plan): Promise<void> {
@@ -351,7 +378,7 @@ export class SetAsidePoints {
     );
   }
 
-  #refusal({ domain, lost, missing }: Plan, reason: string): NodeError {
+  #refusal({ domain, lost }: Plan, reason: string, missing?: string): NodeError {
     const older = lost.filter(({ ownEndUntilMs }) => ownEndUntilMs === undefined).length;
     const later = lost.filter(({ isLaterState }) => isLaterState).length;
     const what = [

@@ -10,12 +10,14 @@ import fs, {
   readFileSync,
   renameSync,
   rmSync,
+  statSync,
+  symlinkSync,
   truncateSync,
   utimesSync,
   writeFileSync,
 } from "node:fs";
 import { syncBuiltinESMExports } from "node:module";
-import { join } from "node:path";
+import { dirname, join } from "node:path";
 import { afterEach, beforeEach, describe, expect, onTestFinished, test, vi } from "vitest";
 import { setAsideFolders } from "../../../../node/data/domains/copies/undo-files.ts";
 import { identified } from "../../../../node/data/domains/disks/vbd-identity.ts";
@@ -641,6 +643,22 @@ describe("a replica that is at its own end, and lacks a file,", () => {
     await send(1, 1);
     const pin = await hosts.points.pin(ID, { point: "3.1", onEnd });
     expect([contentsOf(pin), pin.state.isChanged]).toEqual([wholes.get("3.1"), undefined]);
+    await pin.release();
+  });
+
+  test("names the same path if that leads to other data, and goes on when the file is back", async () => {
+    // Only a path that leaves the data folder can lead to other data.
+    const other = join(dirname(hosts.beta.paths.vbds), "other.raw");
+    writeFileSync(other, Buffer.alloc(statSync(`${fileOf("data")}.rescued`).size, 0x22));
+    symlinkSync(other, fileOf("data"));
+    const refusal = /data\.raw leads to other data; put that file back/;
+    await expect(hosts.send()).rejects.toThrow(refusal);
+    await hosts.points.stop();
+    await expect(hosts.points.refuseToLose({ id: ID })).rejects.toThrow("data.raw leads to other data");
+    renameSync(`${fileOf("data")}.rescued`, fileOf("data"));
+    await send(1, 1);
+    const pin = await hosts.points.pin(ID, { point: "3.1", onEnd });
+    expect(contentsOf(pin)).toEqual(wholes.get("3.1"));
     await pin.release();
   });
 
