@@ -130,7 +130,7 @@ function repeatedCases(): FaultCase[] {
     side,
     fault: "kill -9 in post-copy, after the restart again, and again",
     isFast: false,
-    workload: "web" as const,
+    workload: workloadFor(`${side}-postcopy`),
     async run(stage, options) {
       const actor = await stage.perform(options.name, options);
       const victim = stage[side];
@@ -177,7 +177,7 @@ function restoringCases(): FaultCase[] {
       side: point.startsWith("source") ? ("source" as const) : ("destination" as const),
       fault: `kill -9 at ${point}, then ${words}`,
       isFast: point === "destination-receiving",
-      workload: "web" as const,
+      workload: workloadFor(point),
       async run(stage: Stage, options: Parameters<FaultCase["run"]>[1]) {
         const actor = await stage.perform(options.name, options);
         const victim = stage[point.startsWith("source") ? "source" : "destination"];
@@ -252,7 +252,7 @@ function dataProcessCases(): FaultCase[] {
       side,
       fault: `the data process alone ends at ${point}`,
       isFast: false,
-      workload: "web",
+      workload: workloadFor(point),
       async run(stage, options) {
         const actor = await stage.perform(options.name, options);
         const log = new FaultLog(stage[side]);
