@@ -3,7 +3,12 @@
 import type { CheckProgress, CopyCheck, Resolution, ResolvedConflicts } from "../contract/schemas/checks.ts";
 
 /** The hosts that have a VM or a copy of it, as far as this host knows. `hosts` includes the owner. */
-export type Holders = { owner?: string | undefined; hosts: readonly string[] };
+export type Holders = {
+  owner?: string | undefined;
+  hosts: readonly string[];
+  /** Those of `hosts` that get recovery points, even if none is complete yet. Only the owner knows them. */
+  scheduled?: readonly string[];
+};
 
 /** The blocks of a VM that are in doubt on this host (CHECKS.md §24.9). */
 export type DoubtedBlocks = {

@@ -23,6 +23,8 @@ type Deps = DataDeps<"self" | "hostName" | "metadata" | "paths"> & {
 };
 type Facts = Pick<CopyCheck, "kind" | "findings" | "unknownBytes">;
 
+const NO_POINT = "it has no complete recovery point yet";
+
 export async function allRows(deps: Deps): Promise<CopyCheck[]> {
   const { metadata, self, results, paths } = deps;
   const labels = (await metadata.replicas.list()).filter(({ host }) => host === self);
@@ -57,7 +59,7 @@ export async function rowsAfter(
 ): Promise<CopyCheck[]> {
   const { metadata, self } = deps;
   const [rows, record] = [await rowsOf(deps, domain), await metadata.domains.get(domain)];
-  if (record === undefined || rows.some(({ kind }) => kind === "replica" || kind === "old-copy")) return rows;
+  if (record === undefined || rows.some(isCopyOfDisks)) return rows;
   const unchecked = rowOf(deps, record, undefined, { kind: "replica", findings: [] });
   if (copies.some(({ kind }) => kind === "replica")) {
     const reason = deps.results.of({ domain, kind: "replica" })?.failure?.reason;
@@ -67,9 +69,20 @@ export async function rowsAfter(
   const isAwaited = schedule === undefined || schedule.everyMs !== undefined;
   const isIncomplete =
     record.owner !== self && (await presentPoint(metadata, { domain, self })) !== undefined;
-  return isAwaited && isIncomplete
-    ? [...rows, { ...unchecked, problem: "it has no complete recovery point yet" }]
-    : rows;
+  return isAwaited && isIncomplete ? [...rows, { ...unchecked, problem: NO_POINT }] : rows;
+}
+
+/** Completes the rows of a host that gets recovery points: it may have no replica, or not know the VM at all. */
+export function withMissingReplica(
+  rows: readonly CopyCheck[],
+  about: Pick<CopyCheck, "domain" | "name" | "hostName">,
+): CopyCheck[] {
+  if (rows.some(isCopyOfDisks)) return [...rows];
+  return [...rows, { ...about, kind: "replica", verdict: "not-checked", findings: [], problem: NO_POINT }];
+}
+
+function isCopyOfDisks({ kind }: CopyCheck): boolean {
+  return kind === "replica" || kind === "old-copy";
 }
 
 /** Returns the report rows for live disks. Damage that the guest may have read is listed even after the VM has left. */

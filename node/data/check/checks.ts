@@ -26,7 +26,7 @@ import { AcceptedBlocks } from "./accepted-blocks.ts";
 import { type AnswersDeps, checkAnswers } from "./check-answers.ts";
 import { answerChecks, CheckLinks, type LinksDeps } from "./check-links.ts";
 import { CheckResults, emptyTally, isSameCopy } from "./check-results.ts";
-import { allRows, exposureOf, rowsOf } from "./check-rows.ts";
+import { allRows, exposureOf, rowsOf, withMissingReplica } from "./check-rows.ts";
 import { CheckRuns, type Reach } from "./check-runs.ts";
 import { checkOnSchedule } from "./check-schedule.ts";
 import { SoundBlocksGuard } from "./comparison-guard.ts";
@@ -156,16 +156,20 @@ export class Checks implements CheckSide {
     const call: Call = { left: new AbortController(), progress: new Map() };
     this.#calls.set(id, call);
     const { links, holders } = this.#reach(domain, call.left.signal);
-    const checkOn = async (host: string): Promise<CopyCheck[]> => {
+    const rowsOn = async (host: string): Promise<readonly CopyCheck[]> => {
+      const { run } = await links.ask(host, "begin", { domain });
+      while (run !== undefined) {
+        const { copies, ...progress } = await links.ask(host, "follow", { domain, run });
+        call.progress.set(host, progress);
+        if (copies !== undefined) return copies;
+      }
+      return [];
+    };
+    const checkOn = async (host: string, isScheduled: boolean): Promise<CopyCheck[]> => {
       const about = { domain, name, hostName: host === self ? hostName : await nameOf(host) };
       try {
-        const { run } = await links.ask(host, "begin", { domain });
-        while (run !== undefined) {
-          const { copies, ...progress } = await links.ask(host, "follow", { domain, run });
-          call.progress.set(host, progress);
-          if (copies !== undefined) return copies.map((copy) => ({ ...copy, ...about }));
-        }
-        return [];
+        const rows = (await rowsOn(host)).map((copy) => ({ ...copy, ...about }));
+        return isScheduled ? withMissingReplica(rows, about) : rows;
       } catch (error) {
         const kind = host === (await holders()).owner ? "live" : "replica";
         return [{ ...about, kind, verdict: "not-checked", findings: [], problem: messageOf(error) }];
@@ -178,8 +182,12 @@ export class Checks implements CheckSide {
         owner === undefined
           ? undefined
           : await links.ask(owner, "holders", { domain }).catch(() => undefined);
+      // A migration to `only` needs no replica there.
+      const scheduled = only === undefined ? (told?.scheduled ?? []) : [];
       const asked = only === undefined ? [self, ...hosts, ...(told?.hosts ?? [])] : [owner ?? self, only];
-      const copies = await Promise.all([...new Set(asked)].map(checkOn));
+      const copies = await Promise.all(
+        [...new Set(asked)].map((host) => checkOn(host, scheduled.includes(host))),
+      );
       return withoutRepeatedDoubts(copies.flat()).sort((a, b) => a.hostName.localeCompare(b.hostName));
     } finally {
       this.#calls.delete(id);

@@ -23,6 +23,7 @@ const Block = z.int().min(0).max(BLOCK_COUNT_MAX);
 const RegionStart = Block.multipleOf(REGION_BLOCKS);
 const Sum = z.uint32();
 const Text = z.string().max(1000);
+const Hosts = z.array(Text).max(1024).readonly();
 const Nothing = z.object({});
 /** The generation in which the asking host owns the VM. It has to prove that, unless the other host knows it. */
 const generation = z.int().min(0).optional();
@@ -68,8 +69,8 @@ const Doubts = z.array(Doubt).max(DOUBTS_MAX).readonly();
 const ToldCheck = z.object({ ...CopyCheck.shape, findings: z.array(z.object(Finding.shape)).readonly() });
 
 export const REQUESTS = {
-  /** Asks the VM's host which hosts have copies. */
-  holders: { params: z.object({ domain }), answer: z.object({ hosts: z.array(Text).max(1024).readonly() }) },
+  /** Asks the VM's host which hosts have copies, and which get recovery points. Version 0.5.0 omits the latter. */
+  holders: { params: z.object({ domain }), answer: z.object({ hosts: Hosts, scheduled: Hosts.optional() }) },
   /** Begins a check of the VM's copies on the asked host, or joins one that another caller waits for. */
   begin: { params: z.object({ domain }), answer: z.object({ run: z.uuid().optional() }) },
   /** Waits a moment for the end of that check. `copies` is absent until then. */

@@ -54,6 +54,12 @@ const listed = async (host: PointHost) => (await hosts.checks.get(host)!.list())
 const resolve = (how: Resolution) => hosts.checks.get(alpha)!.resolve(ID, how);
 const dropSums = () => beta.metadata.journal.commit({ sums: { domain: ID, disks: [] } });
 
+/** Makes alpha forget beta's point, as after a failed migration to beta. */
+async function forgetPoint() {
+  const { point: _point, state: _state, ...schedule } = (await alpha.metadata.replications.list(ID))[0]!;
+  await alpha.metadata.replications.put(schedule, { sync: true });
+}
+
 describe("a check", () => {
   afterEach(() => hosts.stop());
 
@@ -404,6 +410,40 @@ describe("a check", () => {
       verdict: "not-checked",
       problem: "it has no complete recovery point yet",
     });
+  });
+
+  test("reaches a replica whose point the VM's host has forgotten", async () => {
+    await start();
+    await forgetPoint();
+    truncateSync(fileOf(beta), 5 * BLOCK);
+    expect((await hosts.check(gamma)).at(-1)).toMatchObject({ hostName: "beta", verdict: "mended" });
+    expect(hosts.isLikeAlpha(beta)).toBe(true);
+  });
+
+  test("puts back the blocks that such a replica has kept aside", async () => {
+    await start();
+    await hosts.turnOff();
+    await hosts.point();
+    await hosts.rot(alpha, 3);
+    expect(await hosts.checkBeta()).toMatchObject({ verdict: "conflict" });
+    await forgetPoint();
+    expect(await resolve("put-back")).toMatchObject({ resolvedBytes: BLOCK });
+    expect(byteOf(alpha, 3)).toBe(8);
+  });
+
+  test("names a replica of which nothing has arrived, until its schedule ends", async () => {
+    await start();
+    const checkGamma = async (only?: string) =>
+      (await hosts.checks.get(alpha)!.everywhere(crypto.randomUUID(), { id: ID, name: "web" }, only)).filter(
+        ({ hostName }) => hostName === "gamma",
+      );
+    await alpha.metadata.replications.put({ domain: ID, host: "gamma", everyMs: 1000 }, { sync: true });
+    expect(await checkGamma()).toMatchObject([
+      { kind: "replica", verdict: "not-checked", problem: "it has no complete recovery point yet" },
+    ]);
+    expect(await checkGamma("gamma")).toEqual([]);
+    await alpha.metadata.replications.put({ domain: ID, host: "gamma" }, { sync: true });
+    expect(await checkGamma()).toEqual([]);
   });
 
   test("gives set-aside points the sums that they lack", async () => {
