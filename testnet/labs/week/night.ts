@@ -47,6 +47,9 @@ const EVENTS = ["reboot", "reboot", "update", "crash", "failure", "end"];
 const WITH = "with";
 /** Any QEMU on this machine counts as a guest of each host that shares its network namespace. */
 const CONSENT = "--accept-outage --yes --detach";
+/** Another week's QEMU may start between the plan that a command shows and its run. That needs a new consent. */
+const NEW_GUEST = /new risk: .* outside Sojourn/;
+const CONSENTS_MAX = 5;
 const POLL_MS = 250;
 /** Longer than the two minutes after which a refusal stops a run. */
 const STEP_WITHIN_MS = 180_000;
@@ -109,7 +112,7 @@ export class Night {
     const evening = await this.#look();
     if (plan.risks.includes(`points ${domain}`)) evening.kept = new Map();
 
-    await this.#type(command(host, `${maintain} ${CONSENT}`));
+    await this.#consent(host, maintain);
     const output = await this.#seeThrough(hooks);
     this.#fetch();
     const turns = plan.turns.map(({ hostName }) => hostName);
@@ -174,7 +177,7 @@ export class Night {
         ({ words }) => words.join(" ") === `sojourn ${args}`,
       );
       if (remedy === undefined) throw new Fault("dead-end", `no remedy leads on: ${output.text}`);
-      await this.#type(command(remedy.host, ends ? args : `${args} ${CONSENT}`));
+      await (ends ? this.#type(command(remedy.host, args)) : this.#consent(remedy.host, args));
     }
   }
 
@@ -254,6 +257,16 @@ export class Night {
       kept.set(host, rows.find((row) => row.hostName === host)?.kept?.map(({ at }) => at) ?? []);
     }
     return { hostName, state, protection, hasFailover: restart !== undefined, kept };
+  }
+
+  /** Begins or resumes the run. */
+  async #consent(host: string, args: string): Promise<void> {
+    for (let left = CONSENTS_MAX; ; left--) {
+      const { code, text } = await this.#stage.operator.type(command(host, `${args} ${CONSENT}`));
+      if (code === 0) return;
+      if (left === 1 || !NEW_GUEST.test(text))
+        throw new Fault("refused", `"sojourn ${args}" on ${host} exits with ${code}: ${text.trim()}`);
+    }
   }
 
   #type(step: Step): Promise<Output> {
