@@ -1,7 +1,7 @@
 /** Finds free ports on 127.0.0.1. */
 
 import { randomInt } from "node:crypto";
-import { createServer } from "node:net";
+import { createServer, type ListenOptions, type Server } from "node:net";
 
 /**
  * The first port to try. It is below the range from which Linux takes ports for outgoing connections; such a
@@ -9,37 +9,35 @@ import { createServer } from "node:net";
  */
 const FIRST = 20_000;
 const LAST = 32_000;
-/** The port of a stopped daemon looks free. So each of vitest's workers takes its ports from a part of the range. */
-const PARTS = 8;
 const TRIES_MAX = 1000;
-/** A port is still free until its daemon listens. Clusters that start side by side must not get the same one. */
-const given = new Set<number>();
 
 export async function freePorts(count: number): Promise<number[]> {
-  const [first, last] = ownRange();
-  const ports = new Set<number>();
-  for (let left = TRIES_MAX; ports.size < count; left--) {
-    if (left === 0) throw new Error(`no ${count} ports from ${first} to ${last} are free on 127.0.0.1`);
-    const port = randomInt(first, last);
-    if (given.has(port)) continue;
-    given.add(port);
-    if (await isFree(port)) ports.add(port);
+  const ports: number[] = [];
+  for (let left = TRIES_MAX; ports.length < count; left--) {
+    if (left === 0) throw new Error(`no ${count} ports from ${FIRST} to ${LAST} are free on 127.0.0.1`);
+    const port = randomInt(FIRST, LAST);
+    if ((await claimPort(port)) && (await isFree(port))) ports.push(port);
   }
-  return [...ports];
+  return ports;
 }
 
-function ownRange(): readonly [first: number, last: number] {
-  const worker = process.env.VITEST_POOL_ID;
-  if (worker === undefined) return [FIRST, LAST];
-  const size = (LAST - FIRST) / PARTS;
-  const first = FIRST + (Number(worker) % PARTS) * size;
-  return [first, first + size];
+/**
+ * Keeps other tests and labs from a port, which looks free until its daemon listens, and while that restarts. Returns
+ * false if one of them has it. The claim is an abstract Unix socket, so it ends with this process.
+ */
+export async function claimPort(port: number): Promise<boolean> {
+  return (await listening({ path: `\0sojourn-port-${port}` }))?.unref() !== undefined;
 }
 
-function isFree(port: number): Promise<boolean> {
+async function isFree(port: number): Promise<boolean> {
+  const server = await listening({ host: "127.0.0.1", port });
+  return server !== undefined && new Promise((resolve) => server.close(() => resolve(true)));
+}
+
+function listening(where: ListenOptions): Promise<Server | undefined> {
   const server = createServer();
   return new Promise((resolve) => {
-    server.once("error", () => resolve(false));
-    server.listen({ host: "127.0.0.1", port }, () => server.close(() => resolve(true)));
+    server.once("error", () => resolve(undefined));
+    server.listen(where, () => resolve(server));
   });
 }
