@@ -97,7 +97,15 @@ export class QmpClient {
   }
 
   /** Resolves when QEMU accepts commands. Throws QMP_UNREACHABLE, QMP_BAD_PEER. */
-  static async connect(path: string, options: QmpConnectOptions = {}): Promise<QmpClient> {
+  static connect(path: string, options: QmpConnectOptions = {}): Promise<QmpClient> {
+    return QmpClient.#connect(path, options, { wasReset: false });
+  }
+
+  static async #connect(
+    path: string,
+    options: QmpConnectOptions,
+    { wasReset }: { wasReset: boolean },
+  ): Promise<QmpClient> {
     const socket = (options.open ?? connect)(path);
     const client = new QmpClient(path, socket, options.lineSizeMax ?? LINE_SIZE_MAX);
     const timeoutMs = options.greetingTimeoutMs ?? GREETING_TIMEOUT_MS;
@@ -117,6 +125,9 @@ export class QmpClient {
     } catch (error) {
       client.close();
       if (error instanceof QmpError && error.code !== "QMP_CLOSED") throw error;
+      // A QEMU that dies resets the connections that wait at its socket. Only a new one shows whether it is gone.
+      if (client.#errno === "ECONNRESET" && !wasReset)
+        return QmpClient.#connect(path, options, { wasReset: true });
       const isAbsent = ["ENOENT", "ECONNREFUSED"].includes(client.#errno ?? "");
       const reason = reasonOf(error);
       throw new QmpError({ code: "QMP_UNREACHABLE", path, reason, isAbsent }, { cause: error });

@@ -27,6 +27,13 @@ describe.skipIf(!hasQemu)("with a real QEMU", () => {
     expect(qmp.version.major).toBeGreaterThan(5);
   });
 
+  test("a QEMU that dies while a connection waits for it counts as absent", async () => {
+    // QEMU serves one client at a time, so this connection waits in the socket's queue.
+    const failure = QmpClient.connect(qemu.qmpPath).catch((error: unknown) => error);
+    await qemu.kill();
+    expect(await failure).toMatchObject({ code: "QMP_UNREACHABLE", detail: { isAbsent: true } });
+  });
+
   test("QMP commands that are sent at once get their own answers", async () => {
     const [status, uuid, nodes] = await Promise.all([
       qmp.execute("query-status"),
