@@ -206,7 +206,7 @@ const MIGRATIONS: GateStep[] = [
       ["daemon", 8, "--break daemon", "a killed daemon at each step of a migration"],
       ["libvirtd", 8, "--break libvirtd", "a killed libvirtd at each step"],
       ["link", 10, "--break link disk", "a cut link at each step; a full disk"],
-      ["virsh-1", 15, "--break start resume", "`virsh start` and `resume` at each step"],
+      ["virsh-1", 15, "--break start resume resume-received", "`virsh start` and `resume` at each step"],
       ["virsh-2", 15, "--break destroy undefine", "`virsh destroy` and `undefine` at each step"],
       ["virsh-3", 15, "--break managedsave migrate", "`virsh managedsave` and `migrate` at each step"],
     ],

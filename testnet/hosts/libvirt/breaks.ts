@@ -7,7 +7,7 @@ import { rm } from "node:fs/promises";
 import { FAULT_POINTS, type FaultPoint } from "../../../node/errors/fault-points.ts";
 import { messageOf } from "../../../protocol/errors.ts";
 import type { ClusterHost } from "../../harness/cluster.ts";
-import { pause } from "../../harness/waiting.ts";
+import { pause, until, within } from "../../harness/waiting.ts";
 import { FaultLog } from "../../labs/faults/stage.ts";
 import { IMAGES } from "./install.ts";
 import type { Say } from "./journeys.ts";
@@ -27,6 +27,11 @@ type Fault = {
   mayPause?: boolean;
   /** libvirt has no hook against the command, so a second guest may run until the daemon has ended it. */
   mayRunTwice?: boolean;
+  /**
+   * The received guest ends while the handover is on its way. The source then keeps its guest frozen until `recover`
+   * (PROTOCOL.md §6.5). "maybe": the guest ends a moment after the command has returned, so that is a race.
+   */
+  needsRecover?: "maybe" | "always";
 };
 
 /** The steps of a running domain's migration that nothing else has to prepare. */
@@ -76,7 +81,25 @@ const FAULTS = {
     },
   },
   start: { happen: (moment) => typed(moment, "start") },
-  resume: { happen: (moment) => typed(moment, "resume"), mayEnd: true, mayRunTwice: true },
+  resume: {
+    happen: (moment) => typed(moment, "resume"),
+    mayEnd: true,
+    mayRunTwice: true,
+    needsRecover: "maybe",
+  },
+  "resume-received": {
+    at: ["source-before-handover-persist", "source-after-handover-persist"],
+    needsRecover: "always",
+    async happen(moment) {
+      const { stage } = moment;
+      const said = await typed({ ...moment, host: stage.other }, "resume");
+      await until("the received guest has ended", async () => {
+        const state = await stage.virsh(stage.other, "domstate").catch(() => "none");
+        return state === "none" || state === "shut off";
+      });
+      return said;
+    },
+  },
   destroy: { happen: (moment) => typed(moment, "destroy"), mayEnd: true },
   undefine: { happen: (moment) => typed(moment, "undefine", "--keep-nvram") },
   managedsave: { happen: (moment) => typed(moment, "managedsave"), mayEnd: true },
@@ -117,13 +140,18 @@ async function breakOne(stage: LibvirtStage, fault: Fault, point: FaultPoint): P
   await host.call("arm-fault", { point, action: "stall:600000" });
   const log = new FaultLog(host);
   stage.watch.begin(from.name);
-  const ended = from.call("migrate", { domain: stage.name, to: to.name }).then(() => "", messageOf);
+  const migration = from.call("migrate", { domain: stage.name, to: to.name });
+  const ended = migration.then(() => "", messageOf);
   // A migration has no post-copy if the guest has written nothing just before its freeze.
   const early = await Promise.race([log.fired(point).then(() => undefined, messageOf), ended]);
   if (early !== undefined && early !== "") throw new Error(early);
   const said = early === undefined ? await fault.happen({ stage, host, goOn }) : "the step did not come";
   await goOn();
+  const isRecovered = fault.needsRecover !== undefined && (await recoverIfUndecided(stage, migration));
+  if (fault.needsRecover === "always" && !isRecovered) throw new Error("the migration was not undecided");
   const state = await stage.settled();
+  if (isRecovered && (state !== "running" || stage.at !== from))
+    throw new Error(`after \`recover\` the guest is ${state} on ${stage.at.name}`);
   const { twiceMs } = stage.watch.look();
   if (twiceMs > (fault.mayRunTwice ? TWICE_MS_MAX : 0)) throw new Error(`two guests ran for ${twiceMs} ms`);
   const isPaused = state === "paused";
@@ -136,6 +164,7 @@ async function breakOne(stage: LibvirtStage, fault: Fault, point: FaultPoint): P
   const where = stage.at === to ? "moved" : "stayed";
   return [
     where,
+    isRecovered && "after `recover`",
     isOff && "and was started again",
     isPaused && "and was resumed",
     twiceMs > 0 && `(two ran for ${Math.ceil(twiceMs)} ms)`,
@@ -143,6 +172,17 @@ async function breakOne(stage: LibvirtStage, fault: Fault, point: FaultPoint): P
   ]
     .filter(Boolean)
     .join(" ");
+}
+
+/** Types `recover` on the source if `migrate` has asked for it. Returns whether it has. */
+async function recoverIfUndecided(stage: LibvirtStage, migration: Promise<unknown>): Promise<boolean> {
+  const failure = migration.then(
+    () => undefined,
+    ({ code }: { code?: string }) => code,
+  );
+  if ((await within("the migration ends", failure)) !== "MIGRATION_UNDECIDED") return false;
+  await stage.sojourn(stage.at, "recover", stage.name);
+  return true;
 }
 
 async function typed({ stage, host }: Moment, command: string, ...more: readonly string[]): Promise<string> {
