@@ -130,6 +130,19 @@ describe("the history", () => {
     expect(() => history.expect("it", root(1, 0), history.at(at(25)))).toThrow("has the disks after write 1");
     expect(() => history.expect("it", root(3, 2), history.at(at(35)))).toThrow("never had");
   });
+
+  it("lets a point be older than the replica's files, but not newer, if it was taken during a write", () => {
+    vi.useFakeTimers({ now: 10_000 });
+    const history = new History(root(1, 0));
+    const before = history.present;
+    history.wrote(root(1, 2), 9_000);
+    const after = history.present;
+    const [during, later] = [9_500, 20_000].map((ms) => new Date(ms).toISOString());
+
+    expect(history.ofPoint(during!, after)).toEqual([before, after]);
+    expect(history.ofPoint(during!, before)).toEqual([before]);
+    expect(history.ofPoint(later!, after)).toEqual([after]);
+  });
 });
 
 describe("remedies", () => {

@@ -83,8 +83,7 @@ export async function statesOn(operator: Operator, host: string): Promise<State[
     const left = contents && leftOn.get(host);
     return [...new Set([left, found])].filter((state) => state !== undefined);
   }
-  const named = history.at(point.at);
-  return found !== undefined && named.includes(found) ? [found] : named;
+  return history.ofPoint(point.at, found);
 }
 
 /** Returns the hosts that have to get recovery points now. */

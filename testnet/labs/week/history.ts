@@ -47,6 +47,16 @@ export class History {
     return this.#spans.filter(covers).map(({ state }) => state);
   }
 
+  /**
+   * Returns the states that a replica's point of this time may have, if its files are in the state `files`. The files can
+   * be ahead of the point: a failed migration leaves its blocks there, and the host undoes them before any use.
+   */
+  ofPoint(time: string, files: State | undefined): State[] {
+    const named = this.at(time);
+    if (files === undefined || !named.includes(files)) return named;
+    return named.filter((state) => includes(files, state));
+  }
+
   /** Returns the newest state with these contents; undefined if the disks never had them. */
   find(contents: Contents): State | undefined {
     return this.#states.findLast((state) => isSame(contents, state.contents));
