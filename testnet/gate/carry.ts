@@ -10,9 +10,14 @@ import type { Step } from "./step.ts";
 
 type Carrying = { root: string; record: GateRecord; commit: Commit; reason: string };
 
+/** The reason stands in a cell of `runs.md`, and the test of the docs limits the length of a cell. */
+const REASON_MAX = 95;
+
 /** Records nothing if one of the steps cannot be carried over. */
 export function carryOver(steps: readonly Step[], carrying: Carrying): void {
   const { record, commit, reason } = carrying;
+  if (reason.length > REASON_MAX)
+    throw new Error(`the reason has ${reason.length} characters: shorten it to ${REASON_MAX}`);
   const passes = steps.map((step) => passToCarry(step, carrying));
   const where = { at: new Date().toISOString(), commit: commit.id, hash: commit.hash };
   for (const pass of passes.filter(({ step }) => !record.hasPass(step, commit.hash)))

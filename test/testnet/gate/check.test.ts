@@ -125,6 +125,17 @@ test("nothing is carried over without a reason, or if a step is outdated, new, f
   expect(repo.results()).toEqual(before);
 });
 
+test("a reason that does not fit into a cell of the page is refused", async () => {
+  using repo = Repository.create();
+  repo.steps = [{ name: "xen", isNested: true }];
+  await repo.check();
+  repo.commit({ "source.ts": "2" });
+  expect(await repo.check(["xen", "--carry", "a".repeat(96)])).toEqual({ code: 2, ran: [] });
+  expect(repo.output).toContain("the reason has 96 characters: shorten it to 95");
+  expect(repo.results()).toEqual(["xen passed"]);
+  expect(await repo.check(["xen", "--carry", "a".repeat(95)])).toEqual({ code: 0, ran: [] });
+});
+
 test("steps that failed last come first, then new ones, then the oldest", async () => {
   using repo = Repository.create();
   repo.steps = [
