@@ -32,6 +32,8 @@ type Fault = {
    * (PROTOCOL.md §6.5). "maybe": the guest ends a moment after the command has returned, so that is a race.
    */
   needsRecover?: "maybe" | "always";
+  /** Runs after the last step, and returns what it has shown. */
+  afterwards?(stage: LibvirtStage): Promise<string>;
 };
 
 /** The steps of a running domain's migration that nothing else has to prepare. */
@@ -101,7 +103,7 @@ const FAULTS = {
     },
   },
   destroy: { happen: (moment) => typed(moment, "destroy"), mayEnd: true },
-  undefine: { happen: (moment) => typed(moment, "undefine", "--keep-nvram") },
+  undefine: { happen: (moment) => typed(moment, "undefine", "--keep-nvram"), afterwards: startUndefined },
   managedsave: { happen: (moment) => typed(moment, "managedsave"), mayEnd: true },
   migrate: {
     happen: (moment) => {
@@ -129,6 +131,7 @@ export async function breakAll(
       });
       say(`${name} at ${step}: ${outcome}`);
     }
+    if (fault.afterwards !== undefined) say(`after ${name}: ${await fault.afterwards(stage)}`);
   }
 }
 
@@ -183,6 +186,24 @@ async function recoverIfUndecided(stage: LibvirtStage, migration: Promise<unknow
   if ((await within("the migration ends", failure)) !== "MIGRATION_UNDECIDED") return false;
   await stage.sojourn(stage.at, "recover", stage.name);
   return true;
+}
+
+/** libvirt forgets a VM without a definition when its guest ends. `sojourn start` must define it again. */
+async function startUndefined(stage: LibvirtStage): Promise<string> {
+  const { at, name } = stage;
+  const isDefined = async (): Promise<boolean> =>
+    /^Persistent:\s+yes$/m.test(await stage.virsh(at, "dominfo"));
+  // The last step's `undefine` was refused if it came before the daemon had defined the VM.
+  if (await isDefined()) await stage.virsh(at, "undefine", "--keep-nvram");
+  await stage.virsh(at, "destroy");
+  await until("the daemon knows that the guest has ended", async () =>
+    (await at.call("show", { domain: name })).state === "running" ? undefined : true,
+  );
+  await stage.sojourn(at, "start", name);
+  await stage.settled();
+  await stage.verify({ hasBooted: true });
+  if (!(await isDefined())) throw new Error("`start` has not defined the VM again");
+  return "the guest has ended, and `start` has defined it again";
 }
 
 async function typed({ stage, host }: Moment, command: string, ...more: readonly string[]): Promise<string> {
