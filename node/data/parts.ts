@@ -44,7 +44,7 @@ import { Freezer } from "./quiesce/freezer.ts";
 import { GuestClocks } from "./quiesce/guest-clocks.ts";
 import { Readers } from "./readers.ts";
 import { DomainRecovery } from "./recovery/domain-recovery.ts";
-import { IncomingPoints } from "./replication/incoming-points.ts";
+import { IncomingPoints } from "./replicas/incoming-points.ts";
 import { Replication } from "./replication/replication.ts";
 import { Restores } from "./restore/restores.ts";
 import { DomainService } from "./services/domain-service.ts";

@@ -9,7 +9,7 @@ import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { after, before } from "node:test";
 import { afterEach, describe, expect, test } from "vitest";
-import { exactState } from "../../node/data/replication/copy-state.ts";
+import { exactState } from "../../node/data/replicas/copy-state.ts";
 import { ALLOW_ALL_WRITES } from "../../node/hypervisors/read-only-volumes.ts";
 import { NO_LOG } from "../../node/system/log.ts";
 import { BLOCK_SIZE_BYTES } from "../../protocol/units.ts";

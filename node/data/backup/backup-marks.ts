@@ -19,7 +19,7 @@ import { Turns } from "../../../storage/turns.ts";
 import { checkedJson, parseCheckedJson } from "../../system/checked-json.ts";
 import { replaceFile } from "../../system/replace-file.ts";
 import type { DataDeps } from "../deps.ts";
-import type { WholeState } from "../replication/copy-state.ts";
+import type { WholeState } from "../replicas/copy-state.ts";
 
 /** At most this many backups of a VM are remembered. */
 export const MARKS_MAX = 8;

@@ -24,7 +24,7 @@ import { writtenExtents } from "../domains/disks/generation-contexts.ts";
 import { withFormats } from "../domains/disks/qcow2-vbds.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
 import { warningText } from "../domains/save-warnings.ts";
-import type { IncomingPoints } from "../replication/incoming-points.ts";
+import type { IncomingPoints } from "../replicas/incoming-points.ts";
 import type { ReceptionRoom } from "../transfer/reception-room.ts";
 import type { BackupMarks } from "./backup-marks.ts";
 import type { DiskSnapshot } from "./disk-snapshot.ts";

@@ -3,8 +3,8 @@
 import type { BlockBitmap } from "../../../protocol/block-bitmap.ts";
 import { blockCountOf } from "../../../protocol/units.ts";
 import { changedBlocks } from "../../../storage/logs/point-view.ts";
-import type { IncomingPoints } from "../replication/incoming-points.ts";
-import type { PinnedPoint } from "../replication/point-pins.ts";
+import type { IncomingPoints } from "../replicas/incoming-points.ts";
+import type { PinnedPoint } from "../replicas/point-pins.ts";
 import { type BackupMarks, type BasePoint, isBase } from "./backup-marks.ts";
 import type { DiskSnapshot, SnapshotRequest } from "./disk-snapshot.ts";
 

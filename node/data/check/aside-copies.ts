@@ -14,8 +14,8 @@ import { type FolderFile, imagesIn, layersIn, sumFilesOf } from "../backup/folde
 import { MANIFEST, setAsideFolders } from "../domains/copies/undo-files.ts";
 import { withFormats } from "../domains/disks/qcow2-vbds.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
-import type { IncomingPoints } from "../replication/incoming-points.ts";
-import { imageIn, logIn, type Shelf, sumsOfShelf } from "../replication/set-aside.ts";
+import type { IncomingPoints } from "../replicas/incoming-points.ts";
+import { imageIn, logIn, type Shelf, sumsOfShelf } from "../replicas/set-aside.ts";
 import { filesOfReplaced, replacedFolders } from "../restore/replaced-states.ts";
 import { addNote } from "./check-results.ts";
 import { findingOf } from "./findings.ts";

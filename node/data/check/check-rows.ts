@@ -9,7 +9,7 @@ import { IN_DOUBT, withoutRepeatedDoubts } from "../../contract/check-words.ts";
 import { type CopyCheck, FINDINGS_MAX, type Finding } from "../../contract/schemas/checks.ts";
 import type { DataDeps } from "../deps.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
-import { heldStates } from "../replication/copy-state.ts";
+import { heldStates } from "../replicas/copy-state.ts";
 import type { CheckResults, CopyName, Result } from "./check-results.ts";
 import type { Doubts } from "./doubts.ts";
 import { UNMENDED, verdictOf } from "./findings.ts";

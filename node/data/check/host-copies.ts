@@ -5,7 +5,7 @@ import type { DomainRecord } from "../../../storage/metadata/records.ts";
 import type { Attachment } from "../attachment/attachment.ts";
 import { checkLayers } from "../layers/layer-check.ts";
 import type { FetchingDeps } from "../layers/layer-fetch.ts";
-import type { IncomingPoints } from "../replication/incoming-points.ts";
+import type { IncomingPoints } from "../replicas/incoming-points.ts";
 import { asideCopies, bytesIn } from "./aside-copies.ts";
 import { findingOf } from "./findings.ts";
 import { LiveCheck, type LiveCheckDeps } from "./live-check.ts";

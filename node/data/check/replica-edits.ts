@@ -11,7 +11,7 @@ import type { DiskSums } from "../domains/disks/disk-sums.ts";
 import { withFormats } from "../domains/disks/qcow2-vbds.ts";
 import { isUnwritten, showsWrite } from "../domains/disks/vbd-identity.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
-import type { PinnedPoint } from "../replication/point-pins.ts";
+import type { PinnedPoint } from "../replicas/point-pins.ts";
 import { hasLostEnd, renewedIdentity, writeTo } from "./own-writes.ts";
 
 type Deps = DataDeps<"self" | "metadata"> & { domains: HostDomains };

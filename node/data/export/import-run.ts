@@ -16,7 +16,7 @@ import {
 import { BLOCK_SIZE_BYTES } from "../../../protocol/units.ts";
 import { digestOf } from "../../../storage/blocks/digests.ts";
 import { channelPair } from "../../transport/channel-pair.ts";
-import type { IncomingPoints } from "../replication/incoming-points.ts";
+import type { IncomingPoints } from "../replicas/incoming-points.ts";
 import { PointTalk } from "../replication/point-talk.ts";
 import { digestAt, eachBlock, hasAny, noBlocksOf, piecesOf } from "../transfer/block-sets.ts";
 import { Several } from "../transfer/several.ts";

@@ -18,7 +18,7 @@ import { changeOf } from "../domains/disks/vbd-identity.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
 import { warningText } from "../domains/save-warnings.ts";
 import type { Freezer } from "../quiesce/freezer.ts";
-import type { IncomingPoints } from "../replication/incoming-points.ts";
+import type { IncomingPoints } from "../replicas/incoming-points.ts";
 import { PointRefused } from "../replication/point-talk.ts";
 import type { Replication } from "../replication/replication.ts";
 import { runningDisks, type StoppedDeps, stoppedDisks } from "../snapshot/disks.ts";

@@ -6,9 +6,9 @@ import type { Schedule } from "../../../protocol/messages.ts";
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
 import { NodeError } from "../../errors/errors.ts";
 import { wordsOf } from "../../errors/peer-words.ts";
+import { say } from "../replicas/point-link.ts";
 import { RateLimiter } from "../transfer/rate-limiter.ts";
 import { OutgoingPoint, type OutgoingPointDeps, type PointRequest } from "./outgoing-point.ts";
-import { say } from "./point-link.ts";
 import { asHostTakesIt } from "./replica-layers.ts";
 
 /**

@@ -13,7 +13,7 @@ import type { KeptPointsRecord } from "../../../storage/metadata/point-records.t
 import type { DomainRecord, PointName } from "../../../storage/metadata/records.ts";
 import { isOff } from "../../hypervisors/hypervisor.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
-import { type CopyStateDeps, wholeCommit } from "./copy-state.ts";
+import { type CopyStateDeps, wholeCommit } from "../replicas/copy-state.ts";
 import type { PointSources } from "./point-sources.ts";
 
 export type OwnEndDeps = CopyStateDeps & { domains: HostDomains };

@@ -17,13 +17,13 @@ import { fits, NOT_FOLLOWED } from "../attachment/writes-since.ts";
 import { disksOf } from "../domains/disks/closed-writes.ts";
 import { changeOf } from "../domains/disks/vbd-identity.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
+import { changeTerms, schedulesOf } from "../replicas/terms.ts";
 import { stoppedDisks } from "../snapshot/disks.ts";
 import { WriteTracking } from "../snapshot/write-tracking.ts";
 import { LackingCopies, ReplicaLacks } from "./lacking-copies.ts";
 import type { FirstAnswer } from "./outgoing-point.ts";
 import { resumeSets, saveSets, trackFrom } from "./sets-at-stop.ts";
 import { type KeepLacks, StoredLacks, type StoredLacksDeps } from "./stored-lacks.ts";
-import { changeTerms, schedulesOf } from "./terms.ts";
 
 export type PointSourcesDeps = StoredLacksDeps & { self: string; domains: HostDomains };
 

@@ -4,7 +4,7 @@ import { toError } from "../../../protocol/errors.ts";
 import type { PointKeeperMessage, PointSenderMessage } from "../../../protocol/points/messages.ts";
 import type { Frame } from "../../../protocol/wire.ts";
 import type { Channel } from "../../transport/network.ts";
-import { pointCodec, say } from "./point-link.ts";
+import { pointCodec, say } from "../replicas/point-link.ts";
 
 type Answer<Type extends PointKeeperMessage["type"]> = Extract<PointKeeperMessage, { type: Type }>;
 

@@ -22,9 +22,17 @@ import { awaitDisks } from "../domains/disks/answering-disks.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
 import { JOBS, type JobKind } from "../domains/job-table.ts";
 import type { SaveWarning } from "../domains/save-warnings.ts";
+import { changeChoices, choicesOf } from "../replicas/choices.ts";
+import {
+  changesOfMove,
+  changeTerms,
+  type MoveDeps,
+  type PlannedMove,
+  schedulesOf,
+  takeOverTerms,
+} from "../replicas/terms.ts";
 import { RateLimiter } from "../transfer/rate-limiter.ts";
 import { asLastAccepted, noteAccepted } from "./accepted-settings.ts";
-import { changeChoices, choicesOf } from "./choices.ts";
 import { greet, tellSchedules } from "./keeper-requests.ts";
 import type { LackingCopies } from "./lacking-copies.ts";
 import { OutgoingPoint, type OutgoingPointDeps } from "./outgoing-point.ts";
@@ -42,14 +50,6 @@ import {
   type Schedule,
   type ScheduledRecord,
 } from "./schedule.ts";
-import {
-  changesOfMove,
-  changeTerms,
-  type MoveDeps,
-  type PlannedMove,
-  schedulesOf,
-  takeOverTerms,
-} from "./terms.ts";
 
 export type ReplicationDeps = OutgoingPointDeps &
   ReplicaLayersDeps &

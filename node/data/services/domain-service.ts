@@ -16,7 +16,7 @@ import type { PurgeDeps } from "../domains/copies/purge.ts";
 import { hasGuestEnded } from "../domains/guests/guest-end.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
 import type { Migrations } from "../migration/migrations.ts";
-import type { IncomingPoints } from "../replication/incoming-points.ts";
+import type { IncomingPoints } from "../replicas/incoming-points.ts";
 import type { Replication } from "../replication/replication.ts";
 import { removeReplacedStates, replacedStates } from "../restore/replaced-states.ts";
 

@@ -12,7 +12,7 @@ import type { HostDomains } from "../domains/host-domains.ts";
 import type { Hooks } from "../hooks/hooks.ts";
 import type { Migrations } from "../migration/migrations.ts";
 import { movable } from "../migration/source/movable-domain.ts";
-import type { IncomingPoints } from "../replication/incoming-points.ts";
+import type { IncomingPoints } from "../replicas/incoming-points.ts";
 import type { ReceptionRoom } from "../transfer/reception-room.ts";
 
 export type MigrationServiceDeps = CopiesDeps & {

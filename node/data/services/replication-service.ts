@@ -5,9 +5,9 @@ import type { Outrun, ReplicationRequest, ReplicationSide } from "../../ipc/data
 import type { HeldPoints } from "../../ipc/held-points.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
 import type { Forecasts } from "../forecast/forecasts.ts";
-import type { IncomingPoints } from "../replication/incoming-points.ts";
+import type { IncomingPoints } from "../replicas/incoming-points.ts";
+import type { PlannedMove } from "../replicas/terms.ts";
 import type { CopyAhead, Replication } from "../replication/replication.ts";
-import type { PlannedMove } from "../replication/terms.ts";
 
 export type ReplicationServiceDeps = {
   domains: HostDomains;

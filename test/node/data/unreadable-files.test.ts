@@ -14,7 +14,7 @@ import { syncBuiltinESMExports } from "node:module";
 import { basename, dirname, join } from "node:path";
 import { expect, onTestFinished, test, vi } from "vitest";
 import { removeDomain } from "../../../node/data/domains/copies/purge.ts";
-import { heldStates } from "../../../node/data/replication/copy-state.ts";
+import { heldStates } from "../../../node/data/replicas/copy-state.ts";
 import { PendingRestores } from "../../../node/data/restore/pending-restores.ts";
 import { nodeErrorOf } from "../../../node/errors/told-errors.ts";
 import { entryOfMedium } from "../../../node/hypervisors/libvirt/drives.ts";

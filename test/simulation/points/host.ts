@@ -11,7 +11,7 @@ import {
 } from "../../../node/data/migration/destination/incoming-domain.ts";
 import type { Migrations } from "../../../node/data/migration/migrations.ts";
 import { DomainRecovery } from "../../../node/data/recovery/domain-recovery.ts";
-import { IncomingPoints } from "../../../node/data/replication/incoming-points.ts";
+import { IncomingPoints } from "../../../node/data/replicas/incoming-points.ts";
 import { Replication } from "../../../node/data/replication/replication.ts";
 import { ReceptionRoom } from "../../../node/data/transfer/reception-room.ts";
 import { type FaultPoint, FaultPoints } from "../../../node/errors/fault-points.ts";

@@ -1,7 +1,7 @@
 /** Knows what the domain's disks had at each instant of each generation, and checks hosts' points against that. */
 
 import { readFileSync } from "node:fs";
-import type { PinnedPoint } from "../../../node/data/replication/point-pins.ts";
+import type { PinnedPoint } from "../../../node/data/replicas/point-pins.ts";
 import { BLOCK_SIZE_BYTES } from "../../../protocol/units.ts";
 import { sumsAtPoint } from "../../../storage/logs/point-view.ts";
 import { SUM_UNKNOWN, sumsOf } from "../../../storage/sums/block-sum.ts";

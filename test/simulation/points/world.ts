@@ -12,7 +12,7 @@ import { makeDomainFolder } from "../../../node/config/host-paths.ts";
 import type { Attachment, Copies } from "../../../node/data/attachment/attachment.ts";
 import { resizeVbd } from "../../../node/data/domains/changes/resize-vbd.ts";
 import { identified } from "../../../node/data/domains/disks/vbd-identity.ts";
-import type { PinnedPoint } from "../../../node/data/replication/point-pins.ts";
+import type { PinnedPoint } from "../../../node/data/replicas/point-pins.ts";
 import { runningDisks } from "../../../node/data/snapshot/disks.ts";
 import type { HeldPoint } from "../../../node/ipc/held-points.ts";
 import { BLOCK_SIZE_BYTES, blockCountOf } from "../../../protocol/units.ts";

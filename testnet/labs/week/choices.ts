@@ -1,7 +1,7 @@
 /** Follows which hosts the operator chose for the VM's replicas, and so where its schedules are after a move. */
 
 import { hostPaths } from "../../../node/config/host-paths.ts";
-import { choicesOf } from "../../../node/data/replication/choices.ts";
+import { choicesOf } from "../../../node/data/replicas/choices.ts";
 import type { Choice } from "../../../protocol/messages.ts";
 import { termsAfter } from "../../../protocol/points/moved-schedules.ts";
 import type { ClusterHost } from "../../harness/cluster.ts";

@@ -20,7 +20,7 @@ export async function removeUndoLogs(
   }
 }
 
-/** The name prefix of a folder with recovery points that were set aside (`replication/set-aside.ts`). */
+/** The name prefix of a folder with recovery points that were set aside (`replicas/set-aside.ts`). */
 export const SET_ASIDE_PREFIX = "points-";
 
 /** Returns the VM's folders with recovery points that were set aside. */

@@ -49,7 +49,7 @@ import { refuseOtherFile, shortenClosed, withFormats } from "../../domains/disks
 import { isReplacedByHand, twinsOf } from "../../domains/guests/twins.ts";
 import type { HostDomains } from "../../domains/host-domains.ts";
 import type { Hooks } from "../../hooks/hooks.ts";
-import type { PrecopyUndo } from "../../replication/precopy-undo.ts";
+import type { PrecopyUndo } from "../../replicas/precopy-undo.ts";
 import type { ReceptionRoom } from "../../transfer/reception-room.ts";
 import type { DestinationDeps, ResumeHooks, TrustedCopy } from "./destination-deps.ts";
 import { disksKnownTo, type KnownDisksDeps } from "./known-disks.ts";

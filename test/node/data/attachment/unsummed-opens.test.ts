@@ -6,7 +6,7 @@ import { sources } from "../../../sources.ts";
 const WITHOUT_SUMS: Record<string, readonly string[]> = {
   "they add the sums": [
     "attachment/copy-attachment",
-    "replication/point-pins",
+    "replicas/point-pins",
     "migration/destination/incoming-domain",
   ],
   "their callers keep the sums": ["attachment/copy-file", "backup/image-blocks"],
@@ -33,6 +33,6 @@ test("the data process opens a disk without its sums only for a listed reason", 
         /(?:open(?:Copy|Writable|Ungated)|(?:CopyAttachment|Store)\.(?:open|overwriting))\(/.test(text),
     )
     .map(({ path }) => path);
-  expect(opening).toContain("node/data/replication/point-pins.ts");
+  expect(opening).toContain("node/data/replicas/point-pins.ts");
   expect(opening.filter((path) => !allowed.includes(path))).toEqual([]);
 });

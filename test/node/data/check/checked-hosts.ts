@@ -10,7 +10,7 @@ import { CheckLinks } from "../../../../node/data/check/check-links.ts";
 import { Checks } from "../../../../node/data/check/checks.ts";
 import { renewedIdentity } from "../../../../node/data/check/own-writes.ts";
 import type { Answers } from "../../../../node/data/check/requests.ts";
-import { IncomingPoints } from "../../../../node/data/replication/incoming-points.ts";
+import { IncomingPoints } from "../../../../node/data/replicas/incoming-points.ts";
 import { Replication } from "../../../../node/data/replication/replication.ts";
 import { systemClock } from "../../../../node/system/clock.ts";
 import { BLOCK_SIZE_BYTES } from "../../../../protocol/units.ts";

@@ -5,7 +5,7 @@ import { expect, test, vi } from "vitest";
 import { snapshotRunning } from "../../../../node/data/backup/own-snapshot.ts";
 import type { Seeding } from "../../../../node/data/export/seeding.ts";
 import { DomainRecovery } from "../../../../node/data/recovery/domain-recovery.ts";
-import { PointReception } from "../../../../node/data/replication/point-reception.ts";
+import { PointReception } from "../../../../node/data/replicas/point-reception.ts";
 import type { Replication } from "../../../../node/data/replication/replication.ts";
 import { DomainService } from "../../../../node/data/services/domain-service.ts";
 import { ID, type PointHost, TwoHosts } from "../replication/two-hosts.ts";

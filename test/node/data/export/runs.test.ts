@@ -8,7 +8,7 @@ import { FileWriter } from "../../../../node/archive/export/file-writer.ts";
 import { type ExportDeps, ExportRun } from "../../../../node/data/export/export-run.ts";
 import { type ImportSource, offerFile } from "../../../../node/data/export/file-link.ts";
 import { importFile } from "../../../../node/data/export/import-run.ts";
-import { KeptPoints } from "../../../../node/data/replication/kept-points.ts";
+import { KeptPoints } from "../../../../node/data/replicas/kept-points.ts";
 import { stoppedDisks } from "../../../../node/data/snapshot/disks.ts";
 import { CheckedHosts } from "../check/checked-hosts.ts";
 import { ID, TwoHosts } from "../replication/two-hosts.ts";

@@ -1,7 +1,7 @@
 /** `protect --auto` amends a schedule, where `protect --on` replaces it. */
 
 import { expect, test } from "vitest";
-import { changeChoices, choicesOf } from "../../../../node/data/replication/choices.ts";
+import { changeChoices, choicesOf } from "../../../../node/data/replicas/choices.ts";
 import { NO_LOG } from "../../../../node/system/log.ts";
 import { startHosts } from "../data-hosts.ts";
 

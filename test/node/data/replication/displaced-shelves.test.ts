@@ -1,7 +1,7 @@
 /** Tests which set-aside points give way to newer ones when space is short. */
 
 import { expect, test } from "vitest";
-import { displacedBy } from "../../../../node/data/replication/displaced-shelves.ts";
+import { displacedBy } from "../../../../node/data/replicas/displaced-shelves.ts";
 
 function folder(generation: number, more: { ownEndUntilMs?: number } = {}) {
   return { states: [{ generation, ...more }], bytes: 10, isSpared: false };

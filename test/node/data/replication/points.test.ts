@@ -4,7 +4,7 @@ import { writeFileSync } from "node:fs";
 import { afterEach, beforeEach, expect, test } from "vitest";
 import { laterStates, newerCopies } from "../../../../node/api/replication/later-states.ts";
 import { resizeVbd } from "../../../../node/data/domains/changes/resize-vbd.ts";
-import { KeptPoints } from "../../../../node/data/replication/kept-points.ts";
+import { KeptPoints } from "../../../../node/data/replicas/kept-points.ts";
 import { ID, type Snapshot, TwoHosts } from "./two-hosts.ts";
 
 let hosts: TwoHosts;

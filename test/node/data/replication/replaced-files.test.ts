@@ -3,7 +3,7 @@
 import { readFileSync, renameSync, rmSync, statSync, writeFileSync } from "node:fs";
 import { afterEach, beforeEach, expect, test } from "vitest";
 import { CopyAttachment } from "../../../../node/data/attachment/copy-attachment.ts";
-import { foreignWriteOf } from "../../../../node/data/replication/foreign-writes.ts";
+import { foreignWriteOf } from "../../../../node/data/replicas/foreign-writes.ts";
 import { ID, type PointHost, TwoHosts } from "./two-hosts.ts";
 
 let hosts: TwoHosts;

@@ -9,7 +9,7 @@ import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { makeDomainFolder } from "../../../../node/config/host-paths.ts";
 import { identified } from "../../../../node/data/domains/disks/vbd-identity.ts";
-import type { IncomingPoints } from "../../../../node/data/replication/incoming-points.ts";
+import type { IncomingPoints } from "../../../../node/data/replicas/incoming-points.ts";
 import { LackingCopies } from "../../../../node/data/replication/lacking-copies.ts";
 import { OutgoingPoint } from "../../../../node/data/replication/outgoing-point.ts";
 import { RateLimiter } from "../../../../node/data/transfer/rate-limiter.ts";

@@ -36,7 +36,7 @@ import { hostLeases } from "../../../../node/data/leases/host-leases.ts";
 import type { Leases } from "../../../../node/data/leases/leases.ts";
 import type { Migrations } from "../../../../node/data/migration/migrations.ts";
 import { DomainRecovery, type DomainRecoveryDeps } from "../../../../node/data/recovery/domain-recovery.ts";
-import { wholeCommit } from "../../../../node/data/replication/copy-state.ts";
+import { wholeCommit } from "../../../../node/data/replicas/copy-state.ts";
 import { PendingRestores } from "../../../../node/data/restore/pending-restores.ts";
 import { readSaved } from "../../../../node/fencing/orders.ts";
 import { DomainFolder } from "../../../../node/hypervisors/domain-folder.ts";

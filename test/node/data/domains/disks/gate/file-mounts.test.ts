@@ -7,7 +7,7 @@ import { tmpdir } from "node:os";
 import { dirname, join } from "node:path";
 import { describe, expect, onTestFinished, test } from "vitest";
 import { missingMountAbove } from "../../../../../../node/data/domains/disks/gate/file-mounts.ts";
-import { KeptPoints } from "../../../../../../node/data/replication/kept-points.ts";
+import { KeptPoints } from "../../../../../../node/data/replicas/kept-points.ts";
 import { BLOCK_SIZE_BYTES } from "../../../../../../protocol/units.ts";
 import { mayMount } from "../../../../../privileges.ts";
 import { startHosts } from "../../../data-hosts.ts";
