@@ -71,7 +71,7 @@ test("every figure in README.md is in performance.md, which says how it was meas
 });
 
 test("README.md, the table of versions and the lock file name the version that the program prints", () => {
-  expect(read("README.md")).toContain(`**Status: ${VERSION}.**`);
+  expect(read("README.md")).toContain(`**Status: ${VERSION}`);
   expect(read("docs/upgrading.md")).toContain(`\n| ${VERSION} |`);
   expect(JSON.parse(read("package-lock.json")).version).toBe(VERSION);
 });

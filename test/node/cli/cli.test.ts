@@ -336,7 +336,7 @@ describe("when a user asks for help", () => {
   });
 
   test("`--version` prints the version of the package", async () => {
-    expect(await runSojourn(["--version"])).toEqual({ code: 0, stdout: "0.6.0\n", stderr: "" });
+    expect(await runSojourn(["--version"])).toEqual({ code: 0, stdout: "0.7.0\n", stderr: "" });
   });
 });
 
