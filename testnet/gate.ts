@@ -132,7 +132,7 @@ const INSTALLATION: GateStep[] = [
   ...lab("new-machine", [["", 15, "", LABS["new-machine"].shows]]),
   ...lab("package", [
     ["deb", 2, "", LABS.package.shows],
-    ["released", 6, "--from b772e3d4 e5120dfa", "the same, from the packages of 0.4.0 and 0.5.0"],
+    ["released", 6, "--from 46c5462d", "the same, from the package of 0.6.0"],
   ]),
   ...lab("package", [["rpm", 3, "--rpm", "the same for the rpm; remedies for nftables, firewalld and ufw"]], {
     needs: programs("rpmbuild"),

@@ -18,7 +18,6 @@ import { lackFor } from "../small-disk.ts";
 import { createDomain, expectUnharmed, refusal, sojourn, sojournJson, vbdPath } from "./hosts.ts";
 import { LACK, startStage, Vm } from "./libvirt-disk-stage.ts";
 import { makeImage } from "./qcow2-images.ts";
-import { releasedProgram, whyMissing } from "./released-program.ts";
 import { CAN_RUN_QEMU } from "./sector-stage.ts";
 
 const PATIENCE_MS = 600_000;
@@ -69,23 +68,13 @@ async function moveBesideChecks(from: ClusterHost, to: ClusterHost): Promise<voi
   await expectSound(from);
 }
 
-test.skipIf(whyMissing("b772e3d4") !== undefined)(
-  "a released host's replica gets sums after its update; damage is mended, and a conflict is named and put back",
+test(
+  "damage in a replica is mended, and a conflict is named and put back",
   async () => {
     const cluster = await start({ names: ["alpha", "beta", "gamma"], http: "127.0.0.1:0" });
     const [alpha, beta, gamma] = [cluster.host("alpha"), cluster.host("beta"), cluster.host("gamma")];
-    beta.install(await releasedProgram("b772e3d4"));
-    await beta.restart();
-    await cluster.formed();
     const { id } = await createDomain(alpha, domain, { workload: "idle" });
     await protect(alpha, beta);
-    expect(await sojourn(gamma, "check", domain)).toMatchObject({
-      code: 1,
-      stdout: expect.stringContaining("beta runs Sojourn 0.4.0"),
-    });
-    beta.install("sources");
-    await beta.restart();
-    await cluster.formed();
     await expectSound(gamma);
     const { url } = await sojournJson<{ url: string }>(gamma, "ui");
     const { token } = await sojournJson<{ token: string }>(

@@ -1,4 +1,4 @@
-/** Tests the checks of backup folders with the real commands, the released programs, and restic. */
+/** Tests the checks of backup folders with the real commands, and with restic. */
 
 import { execFileSync } from "node:child_process";
 import { randomBytes } from "node:crypto";
@@ -10,8 +10,7 @@ import type { Restored } from "../../node/contract/api.ts";
 import { Cluster, type ClusterHost } from "../../testnet/harness/cluster.ts";
 import { isInstalled } from "../../testnet/harness/is-installed.ts";
 import { flipBit } from "../rot.ts";
-import { refusal, sha256, sojourn, sojournJson, vbdPath } from "./hosts.ts";
-import { releasedProgram, whyMissing } from "./released-program.ts";
+import { refusal, sha256, sojourn, sojournJson } from "./hosts.ts";
 
 const MIB = 1 << 20;
 const SOUND = { code: 0, ok: true, isComplete: true };
@@ -84,31 +83,6 @@ test("a damaged folder is refused, salvaged and mended; a replaced state is chec
   expect((await backUp(folder, "--check")).notes?.join()).toContain("mended: the disk root");
   expect(sha256(join(folder, "root.raw"))).toBe(good);
 });
-
-for (const version of ["5344a258", "b772e3d4"] as const)
-  test.skipIf(whyMissing(version))(
-    `a backup of version ${version} into a folder with checksums raises no alarm`,
-    async () => {
-      const { executable } = await releasedProgram(version);
-      const released = (...words: string[]) =>
-        execFileSync(process.execPath, [executable, ...words, "--address", alpha.socketPath], {
-          stdio: "pipe",
-        });
-      const folder = inFolder(version);
-      await backUp(folder);
-      // The earlier version has no `restore`.
-      if (version === "b772e3d4") {
-        released("restore", "web", "--from", folder, "--as", "copy");
-        expect(sha256(await vbdPath(alpha, "copy"))).toBe(sha256(disk));
-      }
-      writeFileSync(disk, randomBytes(8192), { flag: "r+" });
-      released("backup", "web", "--to", folder);
-      expect(sha256(join(folder, "root.raw"))).toBe(sha256(disk));
-      expect(await check(folder)).toMatchObject({ code: 1, isComplete: false, damage: [] });
-      expect((await backUp(folder)).notes).toEqual([expect.stringContaining("had no checksums yet")]);
-      expect(await check(folder)).toMatchObject(SOUND);
-    },
-  );
 
 test.skipIf(!isInstalled("restic"))(
   "a folder that restic has restored is checked, also by a sample",

@@ -1,6 +1,5 @@
-/** Tests the choice of hosts on real daemons: after a failure, in a failover, and beside 0.4.0. */
+/** Tests the choice of hosts on real daemons: after a failure, and in a failover. */
 
-import { readFileSync } from "node:fs";
 import { expect, onTestFinished, test } from "vitest";
 import type { Protected } from "../../node/contract/api.ts";
 import { fencingFolder } from "../../node/data/leases/fencing-launch.ts";
@@ -8,7 +7,6 @@ import { Cluster, type ClusterHost, type ClusterOptions } from "../../testnet/ha
 import { killQuietly, processesOf } from "../../testnet/harness/processes.ts";
 import { removeFuse } from "../../testnet/labs/failover/fuses.ts";
 import { createDomain, expectUnharmed, refusal, sojourn, sojournJson } from "./hosts.ts";
-import { releasedProgram, whyMissing } from "./released-program.ts";
 
 const PATIENT = { timeout: 90_000, interval: 250 };
 
@@ -65,43 +63,3 @@ test("a drain tries the next host, `--auto` says why, and a failover avoids a ho
     .poll(() => beta.call("show", { domain: "web" }), PATIENT)
     .toMatchObject({ hostName: "beta", state: "running", group: "late", requires: { rack: "1" } });
 });
-
-test.skipIf(whyMissing("b772e3d4"))(
-  "a VM keeps its labels and its home across a host of 0.4.0, which objects to no gossip",
-  async () => {
-    const { cluster, alpha, beta, gamma } = await threeHosts({ build: await releasedProgram("b772e3d4") });
-    for (const host of [alpha, gamma]) host.install("sources");
-    await Promise.all([alpha.restart(), gamma.restart()]);
-    await cluster.formed();
-    await alpha.call("label", { domain: "web", labels: { tier: "front" } });
-    await gamma.call("maintenance", { on: true });
-    expect((await beta.call("status", {})).isFine).toBe(true);
-    expect((await sojourn(alpha, "drain", "--nearest", "--dry-run")).stdout).toContain(
-      "web to beta: it runs an earlier version",
-    );
-    expect(await sojourn(alpha, "drain", "--nearest")).toMatchObject({ code: 0, stdout: "moved   web\n" });
-    expect(await sojourn(alpha, "undrain", "--back")).toMatchObject({
-      code: 1,
-      stdout: expect.stringContaining("`sojourn allow alpha` on beta"),
-    });
-    expect((await sojourn(alpha, "drain", "beta", "--to", "gamma", "--dry-run")).stderr).toContain(
-      "beta runs an earlier version",
-    );
-    expect(await alpha.call("maintenance", { host: "beta", on: true })).toEqual({});
-
-    // This version's command line drains the earlier daemon, which asks the updated hosts for its plan.
-    expect((await beta.call("plan", { domain: "web" })).map((row) => row.refusal)).toEqual([
-      undefined,
-      undefined,
-    ]);
-    expect(await sojourn(beta, "drain", "--to", "gamma")).toMatchObject({ code: 0, stderr: "" });
-    expect(await sojourn(alpha, "undrain", "--back")).toMatchObject({ code: 0, stdout: "returned web\n" });
-    expect((await alpha.call("show", { domain: "web" })).labels).toEqual({ tier: "front" });
-    await expect.poll(async () => (await beta.call("list", {}))[0]?.hostName).toBe("alpha");
-    expect(readFileSync(beta.logPath, "utf8")).not.toContain("offence");
-
-    alpha.install(await releasedProgram("b772e3d4"));
-    await alpha.restart();
-    await expectUnharmed(alpha, "web");
-  },
-);

@@ -60,16 +60,13 @@ test("a migration can be started over HTTP, and its progress, result and figures
   );
 });
 
-test.each(["de56945", "5344a258", "b772e3d4", "e5120dfa"])(
-  "every metric of %s is there, with its labels",
-  async (version) => {
-    const recorded = readFileSync(new URL(`../released/${version}.txt`, import.meta.url), "utf8").split("\n");
-    const families = await Promise.all(cluster.hosts.map((host) => host.call("metrics", {})));
-    const released = recorded.filter((line) => line.startsWith("metric "));
-    expect(released.length).toBeGreaterThan(50);
-    expect(brokenLines(released, metricLines(families.flat()))).toEqual([]);
-  },
-);
+test("every metric of 0.6.0 is there, with its labels", async () => {
+  const recorded = readFileSync(new URL("../released/46c5462d.txt", import.meta.url), "utf8").split("\n");
+  const families = await Promise.all(cluster.hosts.map((host) => host.call("metrics", {})));
+  const released = recorded.filter((line) => line.startsWith("metric "));
+  expect(released.length).toBeGreaterThan(50);
+  expect(brokenLines(released, metricLines(families.flat()))).toEqual([]);
+});
 
 /** Returns the names of all metrics of both hosts, while there is a domain and a migration is running. */
 async function toldNames(): Promise<Set<string>> {

@@ -7,7 +7,6 @@ import type { Protection, RecoverReport } from "../../node/contract/api.ts";
 import { Cluster, type ClusterHost } from "../../testnet/harness/cluster.ts";
 import { until } from "../../testnet/harness/waiting.ts";
 import { createDomain, expectUnharmed, refusal, sojourn, sojournJson } from "./hosts.ts";
-import { releasedProgram, whyMissing } from "./released-program.ts";
 
 let cluster: Cluster;
 afterEach(() => cluster?.stop());
@@ -95,24 +94,3 @@ test("a new domain is protected by default, goes on from an older point, and the
   expect((await sojourn(alpha, "purge", "web")).stdout).toMatch(/deleted .*points-/);
   expect(await keptOn(alpha)).toEqual([]);
 }, 600_000);
-
-test.skipIf(whyMissing("de56945") !== undefined)(
-  "`plan` and `migrate` say that a released host does not go on with the protection",
-  async () => {
-    cluster = await Cluster.start({ names: ["alpha", "beta", "gamma"] });
-    const [alpha, gamma] = [cluster.host("alpha"), cluster.host("gamma")];
-    gamma.install(await releasedProgram("de56945"));
-    await gamma.restart();
-    await cluster.formed();
-    await createDomain(alpha, "web", { fillBytes: 2 ** 20 });
-    await alpha.call("protect", { domain: "web", host: "beta", everyMs: 60_000 });
-    const why = "gamma runs an earlier version of Sojourn";
-    const { stdout: planned } = await sojourn(alpha, "plan", "web");
-    expect(planned).toContain(`gamma: the replication would end: ${why}`);
-    expect(planned).not.toContain("beta: the replication would end");
-    // A released host skips what it does not know.
-    const { code, stdout } = await sojourn(alpha, "migrate", "web", "gamma", "--drop-points");
-    expect({ code, stdout }).toEqual({ code: 0, stdout: expect.stringContaining(`ended: ${why}`) });
-  },
-  600_000,
-);

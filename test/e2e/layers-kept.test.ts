@@ -24,7 +24,6 @@ import { layersAt, sha256Of } from "../node/data/layers/layer-host.ts";
 import { bootSector, QEMU_EXECUTABLE, saidBy } from "../node/hypervisors/qemu/sector-guest.ts";
 import { refusal, sojourn, sojournJson } from "./hosts.ts";
 import { qemuImg } from "./qcow2-images.ts";
-import { releasedProgram, whyMissing } from "./released-program.ts";
 import { CAN_RUN_QEMU } from "./sector-stage.ts";
 
 const BASE_BYTES = 4 << 20;
@@ -99,17 +98,6 @@ describe.skipIf(!CAN_RUN_QEMU || !isInstalled("qemu-img"))("a VM on base images"
     await qemuImg("compare", file("web"), onBeta("root.qcow2"));
     await beta.call("purge", { domain: "web" });
     expect(existsSync(onBeta())).toBe(false);
-  });
-
-  test.runIf(whyMissing("5344a258") === undefined)("gets no replica on a released host", async () => {
-    for (const build of [await releasedProgram("5344a258"), "sources"] as const) {
-      beta.install(build);
-      await beta.restart();
-      await cluster.formed();
-      if (build === "sources") continue;
-      const { message } = await refusal(alpha, ["protect", "web", "--on", "beta"], "PROTECTION_REFUSED");
-      expect(message).toContain("takes no disks with backing files");
-    }
   });
 
   test("has a replica that boots, and that gets a lost layer again", async () => {

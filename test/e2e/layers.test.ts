@@ -27,7 +27,6 @@ import { layersAt, sha256Of } from "../node/data/layers/layer-host.ts";
 import { bootSector, QEMU_EXECUTABLE, saidBy } from "../node/hypervisors/qemu/sector-guest.ts";
 import { refusal, sojourn, sojournJson } from "./hosts.ts";
 import { DISK_BYTES, expectClean, qemuImg } from "./qcow2-images.ts";
-import { releasedProgram, whyMissing } from "./released-program.ts";
 import { CAN_RUN_QEMU } from "./sector-stage.ts";
 
 const BASE_BYTES = 12 << 20;
@@ -108,21 +107,6 @@ describe.skipIf(!CAN_RUN_QEMU || !isInstalled("qemu-img"))("QEMU VMs on shared b
     const [told] = await beta.call("plan", { domain: "one" });
     expect(told?.layers).toHaveLength(2);
     for (const { name } of plan!.layers!) expect(JSON.stringify(told)).not.toContain(name);
-  });
-
-  test.runIf(whyMissing("5344a258") === undefined)("are refused by name by a released host", async () => {
-    await beta.stop();
-    beta.install(await releasedProgram("5344a258"));
-    await beta.start();
-    await cluster.formed();
-    const words = "earlier version of Sojourn, which takes no disks with backing files";
-    expect((await alpha.call("plan", { domain: "one" }))[0]?.refusal).toContain(words);
-    await expect(migrate("one", alpha, beta)).rejects.toThrow(words);
-    expect(existsSync(onBeta("one"))).toBe(false);
-    await beta.stop();
-    beta.install("sources");
-    await beta.start();
-    await cluster.formed();
   });
 
   test("send no layer before `pre-migrate` has agreed, and run `failed` if they end", async () => {

@@ -296,11 +296,11 @@ describe.skipIf(!CAN_RUN)("rolling maintenance (needs root, nft and time namespa
     await alpha.host.call("destroy", { domain });
   });
 
-  test.skipIf(whyMissing("e5120dfa") !== undefined)(
-    "this version finishes a turn that 0.5.0 began, whose hook has updated it",
+  test.skipIf(whyMissing("46c5462d") !== undefined)(
+    "this version finishes a turn that 0.6.0 began, whose hook has updated it",
     async () => {
       const [link, hold] = [join(lab.cluster.folder, "program"), join(lab.cluster.folder, "hold")];
-      symlinkSync(dirname((await releasedProgram("e5120dfa")).executable), link);
+      symlinkSync(dirname((await releasedProgram("46c5462d")).executable), link);
       const { token } = await alpha.host.call("invite", {});
       const last = await lab.cluster.join("last", token, { build: { executable: join(link, "bin.js") } });
       await lab.cluster.formed();
@@ -320,22 +320,6 @@ describe.skipIf(!CAN_RUN)("rolling maintenance (needs root, nft and time namespa
         expect(await last.call("show", { domain })).toMatchObject({ state: "running", hostName: "last" });
         await last.call("destroy", { domain });
       }
-      // It must not stand in during the next test.
-      await last.call("maintenance", { on: true });
-    },
-  );
-
-  test.skipIf(whyMissing("b772e3d4") !== undefined)(
-    "a host of a released version neither blocks a run, nor gets a VM",
-    async () => {
-      const { token } = await alpha.host.call("invite", {});
-      const old = await lab.cluster.join("old", token, { build: await releasedProgram("b772e3d4") });
-      await lab.cluster.formed();
-      expect(await lab.type("beta", "maintain old --yes", 1)).toContain("install this version there");
-      expect(await lab.type("beta", "maintain alpha --without beta --yes", 1)).toContain("web cannot move");
-      expect(await lab.type("beta", "maintain alpha --yes")).toContain("note: old runs an earlier version");
-      expect(await old.call("migrations", {})).toEqual([]);
-      await verifyAll(lab, vms, "home");
     },
   );
 });

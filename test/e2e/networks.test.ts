@@ -1,6 +1,6 @@
 /**
- * Tests networks in namespaces: `a1` and `a2` share a LAN with the machine `pc`, `far` is a public host, and `old` runs a
- * released version. The VMs are QEMUs without a system; the namespaces `g1` and `g2` speak in their place.
+ * Tests networks in namespaces: `a1` and `a2` share a LAN with the machine `pc`, and `far` is a public host.
+ * The VMs are QEMUs without a system; the namespaces `g1` and `g2` speak in their place.
  */
 
 import { execFile } from "node:child_process";
@@ -17,10 +17,8 @@ import { until } from "../../testnet/harness/waiting.ts";
 import { SiteCluster } from "../../testnet/hosts/sites/site-cluster.ts";
 import { QEMU_EXECUTABLE, SECTOR_GUEST_MEMORY_BYTES } from "../node/hypervisors/qemu/sector-guest.ts";
 import { mayNamespaces } from "../privileges.ts";
-import { releasedProgram, whyMissing } from "./released-program.ts";
 
 const HOSTS = ["far", "a1", "a2"];
-const HAS_OLD = whyMissing("5344a258") === undefined;
 const CAN_RUN =
   mayNamespaces() &&
   QEMU_EXECUTABLE !== undefined &&
@@ -76,9 +74,7 @@ async function networkAt(host: string, name: string): Promise<NetworkRow | undef
 
 async function rolesAt(host: string, name: string): Promise<Record<string, string>> {
   const { hosts = [] } = (await networkAt(host, name)) ?? {};
-  return Object.fromEntries(
-    hosts.filter(({ hostName }) => hostName !== "old").map(({ hostName, role }) => [hostName, role]),
-  );
+  return Object.fromEntries(hosts.map(({ hostName, role }) => [hostName, role]));
 }
 
 async function createVm(host: string, name: string, bridge: string, mac: string): Promise<void> {
@@ -115,7 +111,7 @@ describe.skipIf(!CAN_RUN)("networks", () => {
   beforeAll(async () => {
     const qemu = { executable: QEMU_EXECUTABLE, acceleration: "tcg" };
     cluster = await SiteCluster.start({
-      publicHosts: ["far", "old"],
+      publicHosts: ["far"],
       sites: {
         a: { router: "keep", hosts: ["a1", "a2", "pc"] },
         spare: { router: "keep", hosts: ["g1", "g2"] },
@@ -132,12 +128,8 @@ describe.skipIf(!CAN_RUN)("networks", () => {
       "link set cable up",
       "address add 172.20.0.1/24 dev br0",
     ]);
-    const { token } = await (await cluster.found("far")).call("invite", { uses: 3 });
-    await Promise.all([
-      cluster.join("a1", token),
-      cluster.join("a2", token),
-      HAS_OLD && releasedProgram("5344a258").then((build) => cluster.join("old", token, { build })),
-    ]);
+    const { token } = await (await cluster.found("far")).call("invite", { uses: 2 });
+    await Promise.all([cluster.join("a1", token), cluster.join("a2", token)]);
     await cluster.formed();
     before = await hostsNetworks();
   });
@@ -195,13 +187,6 @@ describe.skipIf(!CAN_RUN)("networks", () => {
     await run("g1", "ping", "-c1", "-W0.5", "172.20.0.1").catch(() => undefined);
     expect(await run("g1", "ip", "neighbour", "show", "172.20.0.1")).not.toContain("lladdr");
     expect(await run("far", "ip", "-o", "address", "show", "dev", "office")).toBe("");
-  });
-
-  test.skipIf(!HAS_OLD)("a host of a released version is refused by name", async () => {
-    const said = await refusal("far", "migrate web old");
-    expect(said).toContain(
-      "cannot run on old: it lacks the network office: its version of Sojourn has no networks",
-    );
   });
 
   test("a second host of the LAN is tied over HTTP; a host of another LAN is refused", async () => {

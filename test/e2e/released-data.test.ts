@@ -21,9 +21,7 @@ import { releasedProgram, whyMissing } from "./released-program.ts";
 
 type Written = { point: string; since?: string; readBytes: number };
 
-const VERSIONS = ["5344a258", "b772e3d4", "e5120dfa"] as const;
-
-describe.skipIf(VERSIONS.some(whyMissing)).each(VERSIONS)("data that %s has made", (version) => {
+describe.skipIf(whyMissing("46c5462d"))("data that 0.6.0 has made", () => {
   let released: Build;
   let cluster: Cluster;
   let alpha: ClusterHost;
@@ -39,7 +37,7 @@ describe.skipIf(VERSIONS.some(whyMissing)).each(VERSIONS)("data that %s has made
     jsonOfBuild([...args, "--address", host.socketPath], { build: released });
 
   beforeAll(async () => {
-    released = await releasedProgram(version);
+    released = await releasedProgram("46c5462d");
     const config = { http: { listen: "none" }, restart: { afterBootMs: 0 } };
     cluster = await Cluster.start({ names: ["alpha", "beta", "gamma"], build: released, config });
     [alpha, beta, gamma] = [cluster.host("alpha"), cluster.host("beta"), cluster.host("gamma")];
@@ -52,7 +50,7 @@ describe.skipIf(VERSIONS.some(whyMissing)).each(VERSIONS)("data that %s has made
       "beta",
       "--every",
       "10s",
-      "--restart",
+      "--failover",
       "--witness",
       "gamma",
     );
@@ -131,8 +129,7 @@ describe.skipIf(VERSIONS.some(whyMissing)).each(VERSIONS)("data that %s has made
     await beta.call("purge", { domain: "db-old", onlyCopy: true });
     const next = await sojournJson<Written>(beta, "backup", "db", "--to", inFolder("backup"));
     expect(next.since).toBe(first.backup.point);
-    // An image from before 0.5.0 gets its checksums once, by a comparison that finds no untracked write.
-    expect(JSON.stringify(next).includes("had no checksums yet")).toBe(version !== "e5120dfa");
+    expect(JSON.stringify(next)).not.toContain("had no checksums yet");
     expect(JSON.stringify(next)).not.toContain("differed from the VM");
     const later = await sojournJson<Written>(beta, "backup", "db", "--to", inFolder("backup"));
     expect(later.readBytes).toBeLessThan(first.backup.readBytes / 2);
@@ -179,7 +176,7 @@ describe.skipIf(VERSIONS.some(whyMissing)).each(VERSIONS)("data that %s has made
     await sojournJson(beta, "protect", "web", "--on", "gamma", "--every", "10s");
     await untilPoint(beta, "web", "gamma");
     await untilPoint(beta, "web", "gamma");
-    await sojournJson(beta, "protect", "web", "--restart", "--patience", "3");
+    await sojournJson(beta, "protect", "web", "--failover", "--patience", "3");
     expect(await beta.call("migrate", { domain: "web", to: "gamma" })).toMatchObject({ rung: "bitmaps" });
     await expectUnharmed(gamma, "web");
   });

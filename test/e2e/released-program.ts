@@ -17,6 +17,7 @@ const RELEASED = {
   "5344a258": "5344a2584809e28637942863fa4a33e0cdb1deb8",
   b772e3d4: "b772e3d490155b1dc505819deca58c5d88e026f1",
   e5120dfa: "e5120dfaf74f51fa41faa78f20e20862edf7bcb5",
+  "46c5462d": "46c5462d27273aac19b6c2f333207777dc2c97e4",
 } as const;
 export type ReleasedVersion = keyof typeof RELEASED;
 

@@ -1,19 +1,14 @@
 /**
- * Tests the upgrade of a cluster from each released version, one host after the other, while its domains run and
+ * Tests the upgrade of a cluster from the last release, one host after the other, while its domains run and
  * migrate. Each test continues from the state in which the previous one ended.
  */
 
-import { existsSync } from "node:fs";
 import { mkdtemp, rm, writeFile } from "node:fs/promises";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { afterAll, beforeAll, describe, expect, test } from "vitest";
-import { createOperatorKey, OperatorKey } from "../../node/control/cluster/operator-signing.ts";
-import { WasmHypervisor } from "../../node/test-guest/wasm-hypervisor.ts";
 import { Cluster, type ClusterHost } from "../../testnet/harness/cluster.ts";
 import { type Build, sojournJson } from "../../testnet/harness/executable.ts";
-import { isInstalled } from "../../testnet/harness/is-installed.ts";
-import { processesOf } from "../../testnet/harness/processes.ts";
 import { until } from "../../testnet/harness/waiting.ts";
 import {
   bootSector,
@@ -21,316 +16,195 @@ import {
   QEMU_EXECUTABLE,
   SECTOR_GUEST_MEMORY_BYTES,
   saidBy,
-  tellToReset,
 } from "../node/hypervisors/qemu/sector-guest.ts";
-import { createDomain, expectUnharmed, refusal, sojourn } from "./hosts.ts";
-import { makeImage } from "./qcow2-images.ts";
-import { type ReleasedVersion, releasedProgram, whyMissing } from "./released-program.ts";
+import { createDomain, expectUnharmed } from "./hosts.ts";
+import { releasedProgram, whyMissing } from "./released-program.ts";
 
 const VM_BYTES = 4 << 20;
 const NO_QEMU = QEMU_EXECUTABLE === undefined || !HAS_ASSEMBLER;
 
-const VERSIONS: readonly ReleasedVersion[] = ["e57dcd9", "de56945", "5344a258", "b772e3d4", "e5120dfa"];
+describe.skipIf(whyMissing("46c5462d"))("when 0.6.0 is upgraded", () => {
+  let released: Build;
+  let cluster: Cluster;
+  let alpha: ClusterHost;
+  let beta: ClusterHost;
+  let folder: string;
+  let vm = "";
 
-describe.each(VERSIONS.filter((version) => whyMissing(version) === undefined))(
-  "when %s is upgraded",
-  (version) => {
-    const isFirst = version === "e57dcd9";
-    /** True for the versions that take only domains that run, with raw disks. */
-    const isEarly = isFirst || version === "de56945";
-    let released: Build;
-    let cluster: Cluster;
-    let alpha: ClusterHost;
-    let beta: ClusterHost;
-    let folder: string;
-    let vm = "";
-    let carded = "";
-
-    beforeAll(async () => {
-      released = await releasedProgram(version);
-      folder = await mkdtemp(join(tmpdir(), "sj-released-"));
-      cluster = await Cluster.start({
-        names: ["alpha", "beta"],
-        build: released,
-        config: {
-          // Use patient timings, so that no test fails only because a busy machine makes a host look dead.
-          membership: { timings: "wan" },
-          ...(NO_QEMU ? {} : { qemu: { executable: QEMU_EXECUTABLE, acceleration: "tcg" } }),
-        },
-      });
-      alpha = cluster.host("alpha");
-      beta = cluster.host("beta");
-      for (const name of ["home", "visitor", "cut"]) await createDomain(alpha, name);
-      await alpha.call("migrate", { domain: "visitor", to: "beta" });
-      if (NO_QEMU) return;
-      vm = await createMachine("vm");
-      if (!isFirst) return;
-      const nics = [{ mac: "52:54:00:12:34:56", backend: { type: "user" } }];
-      carded = await createMachine("carded", { nics });
-      await alpha.call("migrate", { domain: carded, to: "beta" });
+  beforeAll(async () => {
+    released = await releasedProgram("46c5462d");
+    folder = await mkdtemp(join(tmpdir(), "sj-released-"));
+    cluster = await Cluster.start({
+      names: ["alpha", "beta"],
+      build: released,
+      config: {
+        // Use patient timings, so that no test fails only because a busy machine makes a host look dead.
+        membership: { timings: "wan" },
+        ...(NO_QEMU ? {} : { qemu: { executable: QEMU_EXECUTABLE, acceleration: "tcg" } }),
+      },
     });
-    afterAll(async () => {
-      await cluster?.stop();
-      if (folder !== undefined) await rm(folder, { recursive: true, force: true });
+    alpha = cluster.host("alpha");
+    beta = cluster.host("beta");
+    for (const name of ["home", "visitor", "cut"]) await createDomain(alpha, name);
+    await alpha.call("migrate", { domain: "visitor", to: "beta" });
+    if (NO_QEMU) return;
+    vm = await createMachine("vm");
+  });
+  afterAll(async () => {
+    await cluster?.stop();
+    if (folder !== undefined) await rm(folder, { recursive: true, force: true });
+  });
+
+  async function createMachine(name: string, config = {}): Promise<string> {
+    const image = Buffer.alloc(VM_BYTES);
+    (await bootSector()).copy(image);
+    await writeFile(join(folder, "image"), image);
+    const { domain } = await alpha.call("create", {
+      name,
+      hypervisor: "qemu",
+      memoryBytes: SECTOR_GUEST_MEMORY_BYTES,
+      config: JSON.stringify(config),
+      vbds: [{ name: "root", image: join(folder, "image") }],
     });
+    return domain;
+  }
 
-    async function createMachine(name: string, config = {}): Promise<string> {
-      const image = Buffer.alloc(VM_BYTES);
-      (await bootSector()).copy(image);
-      await writeFile(join(folder, "image"), image);
-      const { domain } = await alpha.call("create", {
-        name,
-        hypervisor: "qemu",
-        memoryBytes: SECTOR_GUEST_MEMORY_BYTES,
-        config: JSON.stringify(config),
-        vbds: [{ name: "root", image: join(folder, "image") }],
-      });
-      return domain;
-    }
+  /** Waits until the guest has checked its disk and memory twice more without finding an error. */
+  async function machineWorks(host: ClusterHost, id = vm): Promise<void> {
+    const log = join(host.runDir, id, "console.log");
+    const { rounds } = await saidBy(log);
+    await until(`a machine works on ${host.name}`, async () =>
+      (await saidBy(log)).rounds >= rounds + 2 ? true : undefined,
+    );
+    expect(await saidBy(log)).toMatchObject({ faults: 0 });
+  }
 
-    /** Waits until the guest has checked its disk and memory twice more without finding an error. */
-    async function machineWorks(host: ClusterHost, id = vm): Promise<void> {
-      const log = join(host.runDir, id, "console.log");
-      const { rounds } = await saidBy(log);
-      await until(`a machine works on ${host.name}`, async () =>
-        (await saidBy(log)).rounds >= rounds + 2 ? true : undefined,
+  async function runsOn(host: ClusterHost, domain: string): Promise<void> {
+    await until(`${domain} runs on ${host.name}, and no migration of it is left`, async () => {
+      const rows = await Promise.all(cluster.hosts.map((each) => each.call("list", {})));
+      const own = rows.flat().filter(({ name }) => name === domain);
+      const isThere = own.every(
+        ({ hostName, state, migration }) =>
+          hostName === host.name && state === "running" && migration === undefined,
       );
-      expect(await saidBy(log)).toMatchObject({ faults: 0 });
+      return isThere ? true : undefined;
+    });
+  }
+
+  async function upgrade(host: ClusterHost): Promise<void> {
+    await host.stop();
+    host.install("sources");
+    await host.start();
+    await cluster.formed();
+  }
+
+  test("the first host is upgraded during a migration: its domains run on, and the migration completes", async () => {
+    await alpha.call("arm-fault", { point: "source-after-handover-persist", action: "kill" });
+    await expect(alpha.call("migrate", { domain: "cut", to: "beta" })).rejects.toThrow();
+    await alpha.exited();
+    await upgrade(alpha);
+    await runsOn(beta, "cut");
+    await expectUnharmed(beta, "cut");
+    await expectUnharmed(alpha, "home");
+  });
+
+  test("the released commands work with an upgraded host, and with each other's hosts", async () => {
+    const ask = (...args: string[]) =>
+      sojournJson([...args, "--address", alpha.socketPath], { build: released });
+    expect(await ask("list")).toEqual(
+      expect.arrayContaining(["cut", "home", "visitor"].map((name) => expect.objectContaining({ name }))),
+    );
+    expect(await ask("show", "home")).toMatchObject({ state: "running", generation: 1 });
+    expect(await ask("hosts")).toMatchObject([{ hostName: "alpha" }, { hostName: "beta" }]);
+    expect(await ask("verify", "home")).toMatchObject({ ok: true });
+  });
+
+  test("a released and an upgraded host migrate domains to each other, and use each other's copies", async () => {
+    // The copy on alpha was written by the released version. The present version must be able to use it.
+    expect(await beta.call("migrate", { domain: "visitor", to: "alpha" })).toMatchObject({
+      rung: "bitmaps",
+    });
+    await expectUnharmed(alpha, "visitor");
+    expect(await alpha.call("migrate", { domain: "home", to: "beta" })).toMatchObject({
+      rung: "allocated",
+    });
+    await expectUnharmed(beta, "home");
+    expect(await beta.call("migrate", { domain: "home", to: "alpha" })).toMatchObject({ rung: "bitmaps" });
+    await expectUnharmed(alpha, "home");
+    expect(await alpha.call("migrate", { domain: "home", to: "beta" })).toMatchObject({ rung: "bitmaps" });
+    await expectUnharmed(beta, "home");
+  });
+
+  test.skipIf(NO_QEMU)("a released and an upgraded host migrate a QEMU domain to each other", async () => {
+    await machineWorks(alpha);
+    expect(await alpha.call("migrate", { domain: "vm", to: "beta" })).toMatchObject({ rung: "allocated" });
+    await machineWorks(beta);
+    expect(await beta.call("migrate", { domain: "vm", to: "alpha" })).toMatchObject({ rung: "bitmaps" });
+    await machineWorks(alpha);
+  });
+
+  test("a guest with more memory than a released host's page cache moves there and back over a slow link", async () => {
+    const config = JSON.stringify({ workload: "web", fillBytes: 1 << 20, touchedMemoryBytes: 2 << 20 });
+    const vbds = [{ name: "root", sizeBytes: 16 << 20 }];
+    await alpha.call("create", {
+      name: "large",
+      hypervisor: "wasm",
+      memoryBytes: 300 << 20,
+      vbds,
+      config,
+    });
+    const options = { bandwidthMaxBytesPerSecond: 8 << 20 };
+    await alpha.call("migrate", { domain: "large", to: "beta", options });
+    await beta.call("migrate", { domain: "large", to: "alpha", options });
+    await expectUnharmed(alpha, "large");
+    await alpha.call("destroy", { domain: "large" });
+  });
+
+  test("labels and rules hold between a released and an upgraded host, and each checks the other's copy", async () => {
+    await beta.call("label", { domain: "home", labels: { tier: "front" }, requires: { site: "a" } });
+    await expect(beta.call("migrate", { domain: "home", to: "alpha" })).rejects.toThrow("site=a");
+    for (const host of [alpha, beta]) await host.call("label-host", { labels: { site: "a" } });
+    for (const [from, to] of [
+      [beta, alpha],
+      [alpha, beta],
+    ] as const) {
+      await until(`${from.name} hears the label`, async () => {
+        const [row] = await from.call("plan", { domain: "home" });
+        return row?.refusal === undefined || undefined;
+      });
+      await from.call("migrate", { domain: "home", to: to.name });
+      expect(await to.call("show", { domain: "home" })).toMatchObject({
+        labels: { tier: "front" },
+        requires: { site: "a" },
+      });
+      await until(`the copy on ${from.name} is compared with the VM`, async () => {
+        const { copies } = await to.call("check", { domain: "home" });
+        expect(copies.flatMap(({ findings }) => findings)).toEqual([]);
+        return copies.find(({ kind, comparedBytes }) => kind === "old-copy" && comparedBytes);
+      });
     }
+  });
 
-    async function runsOn(host: ClusterHost, domain: string): Promise<void> {
-      await until(`${domain} runs on ${host.name}, and no migration of it is left`, async () => {
-        const rows = await Promise.all(cluster.hosts.map((each) => each.call("list", {})));
-        const own = rows.flat().filter(({ name }) => name === domain);
-        const isThere = own.every(
-          ({ hostName, state, migration }) =>
-            hostName === host.name && state === "running" && migration === undefined,
-        );
-        return isThere ? true : undefined;
-      });
-    }
+  test("the last host is upgraded while a domain arrives there, and the domain runs", async () => {
+    await beta.call("arm-fault", { point: "destination-owner-persisted", action: "kill" });
+    const arrival = alpha.call("migrate", { domain: "visitor", to: "beta" });
+    arrival.catch(() => undefined);
+    await beta.exited();
+    await upgrade(beta);
+    await runsOn(beta, "visitor");
+    for (const domain of ["visitor", "home", "cut"]) await expectUnharmed(beta, domain);
+    expect(await beta.call("migrate", { domain: "cut", to: "alpha" })).toMatchObject({ rung: "bitmaps" });
+    await expectUnharmed(alpha, "cut");
+  });
 
-    async function upgrade(host: ClusterHost): Promise<void> {
-      await host.stop();
-      host.install("sources");
-      await host.start();
-      await cluster.formed();
-    }
-
-    test("the first host is upgraded during a migration: its domains run on, and the migration completes", async () => {
-      await alpha.call("arm-fault", { point: "source-after-handover-persist", action: "kill" });
-      await expect(alpha.call("migrate", { domain: "cut", to: "beta" })).rejects.toThrow();
-      await alpha.exited();
-      await upgrade(alpha);
-      await runsOn(beta, "cut");
-      await expectUnharmed(beta, "cut");
-      await expectUnharmed(alpha, "home");
-    });
-
-    if (isEarly)
-      test("a domain that is off is not sent to a released host: the refusal names the cause, and nothing is copied", async () => {
-        const { id } = await createDomain(alpha, "resting");
-        await alpha.call("stop", { domain: "resting" });
-        const why = "it runs an earlier version of Sojourn, which takes only domains that run";
-        expect(await alpha.call("plan", { domain: "resting" })).toMatchObject([{ refusal: why }]);
-        const { message } = await refusal(alpha, ["migrate", "resting", "beta"], "MIGRATION_REFUSED");
-        expect(message).toContain(`beta refuses resting: ${why}`);
-        expect(existsSync(join(beta.dataDir, "vbds", id))).toBe(false);
-        await alpha.call("purge", { domain: "resting", onlyCopy: true });
-      });
-
-    if (isEarly)
-      test.skipIf(NO_QEMU || !isInstalled("qemu-img"))(
-        "a qcow2 image is not sent to a released host: the refusal names the cause, and nothing is copied",
-        async () => {
-          const path = join(folder, "vm.qcow2");
-          await makeImage(path);
-          const { domain } = await alpha.call("create", {
-            name: "image",
-            hypervisor: "qemu",
-            memoryBytes: SECTOR_GUEST_MEMORY_BYTES,
-            config: "{}",
-            vbds: [{ name: "root", path }],
-          });
-          const why = "it runs an earlier version of Sojourn, which takes only raw disks, and no qcow2";
-          expect(await alpha.call("plan", { domain })).toMatchObject([{ refusal: why }]);
-          const { message } = await refusal(alpha, ["migrate", "image", "beta"], "MIGRATION_REFUSED");
-          expect(message).toContain(`beta refuses image: ${why}`);
-          expect(existsSync(join(beta.dataDir, "vbds", domain))).toBe(false);
-          await alpha.call("destroy", { domain });
-          await alpha.call("purge", { domain, onlyCopy: true });
-        },
-      );
-
-    if (isFirst)
-      test("an upgraded host can follow an operator's key, and reports that the released host does not know it", async () => {
-        const { cluster: id } = await alpha.call("operator", {});
-        const file = join(folder, "operator.pem");
-        createOperatorKey(file, "");
-        const key = new OperatorKey(file, "");
-        const statements = key.sign("allow", id, [alpha.hostId, beta.hostId]);
-        const report = await alpha.call("operate", { key: key.id, statements });
-        expect(report).toMatchObject({ key: key.id, waiting: [], unaware: ["beta"] });
-      });
-
-    if (isFirst)
-      test("a command for a domain on a released host is refused, and the error says where to type it", async () => {
-        const error = await refusal(alpha, ["migrate", "visitor", "alpha"], "DOMAIN_ELSEWHERE");
-        expect(error.message).toBe("visitor is on beta, whose version takes no commands from other hosts");
-        expect(error.remedy).toBe("run `sojourn migrate visitor alpha` on beta");
-        expect(await alpha.call("taken-commands", { host: "beta" })).toMatchObject({ commands: [] });
-        // `allow` creates a file in alpha's data folder. Create it now, because a later test runs the released version in
-        // this folder again, and the file must not disturb that version.
-        await alpha.call("allow", { host: "beta" });
-      });
-
-    test("the released commands work with an upgraded host, and with each other's hosts", async () => {
-      const ask = (...args: string[]) =>
-        sojournJson([...args, "--address", alpha.socketPath], { build: released });
-      expect(await ask("list")).toEqual(
-        expect.arrayContaining(["cut", "home", "visitor"].map((name) => expect.objectContaining({ name }))),
-      );
-      expect(await ask("show", "home")).toMatchObject({ state: "running", generation: 1 });
-      expect(await ask("hosts")).toMatchObject([{ hostName: "alpha" }, { hostName: "beta" }]);
-      expect(await ask("verify", "home")).toMatchObject({ ok: true });
-    });
-
-    test("a released and an upgraded host migrate domains to each other, and use each other's copies", async () => {
-      // The copy on alpha was written by the released version. The present version must be able to use it.
-      expect(await beta.call("migrate", { domain: "visitor", to: "alpha" })).toMatchObject({
-        rung: "bitmaps",
-      });
-      await expectUnharmed(alpha, "visitor");
-      expect(await alpha.call("migrate", { domain: "home", to: "beta" })).toMatchObject({
-        rung: "allocated",
-      });
-      await expectUnharmed(beta, "home");
-      expect(await beta.call("migrate", { domain: "home", to: "alpha" })).toMatchObject({ rung: "bitmaps" });
-      await expectUnharmed(alpha, "home");
-      expect(await alpha.call("migrate", { domain: "home", to: "beta" })).toMatchObject({ rung: "bitmaps" });
-      await expectUnharmed(beta, "home");
-    });
-
-    test("a guest that is paused during the copy stays here, because a released host would resume it", async () => {
-      const { id } = await createDomain(alpha, "late", { fillBytes: 1 << 20, vbdBytes: VM_BYTES });
-      const guests = new WasmHypervisor({ runDir: alpha.runDir });
-      const options = { bandwidthMaxBytesPerSecond: 64 << 10 };
-      const moved = alpha.call("migrate", { domain: "late", to: "beta", options });
-      const failed = expect(moved).rejects.toThrow("its guest was paused meanwhile");
-      const phase = async (): Promise<unknown> =>
-        (await alpha.call("show", { domain: "late" })).migration?.phase;
-      await expect.poll(phase).toBe("pre-copy");
-      await guests.suspend(id);
-      await sojourn(alpha, "bandwidth", "late", "unlimited");
-      await failed;
-      expect(await guests.status(id)).toEqual({ state: "suspended" });
-      await alpha.call("destroy", { domain: "late" });
-    });
-
-    test.skipIf(NO_QEMU)("a released and an upgraded host migrate a QEMU domain to each other", async () => {
-      await machineWorks(alpha);
-      expect(await alpha.call("migrate", { domain: "vm", to: "beta" })).toMatchObject({ rung: "allocated" });
-      await machineWorks(beta);
-      expect(await beta.call("migrate", { domain: "vm", to: "alpha" })).toMatchObject({ rung: "bitmaps" });
-      await machineWorks(alpha);
-    });
-
-    if (version === "b772e3d4" || version === "e5120dfa")
-      test("a guest with more memory than a released host's page cache moves there and back over a slow link", async () => {
-        const config = JSON.stringify({ workload: "web", fillBytes: 1 << 20, touchedMemoryBytes: 2 << 20 });
-        const vbds = [{ name: "root", sizeBytes: 16 << 20 }];
-        await alpha.call("create", {
-          name: "large",
-          hypervisor: "wasm",
-          memoryBytes: 300 << 20,
-          vbds,
-          config,
-        });
-        const options = { bandwidthMaxBytesPerSecond: 8 << 20 };
-        await alpha.call("migrate", { domain: "large", to: "beta", options });
-        await beta.call("migrate", { domain: "large", to: "alpha", options });
-        await expectUnharmed(alpha, "large");
-        await alpha.call("destroy", { domain: "large" });
-      });
-
-    if (version === "e5120dfa")
-      test("labels and rules hold between a released and an upgraded host, and each checks the other's copy", async () => {
-        await beta.call("label", { domain: "home", labels: { tier: "front" }, requires: { site: "a" } });
-        await expect(beta.call("migrate", { domain: "home", to: "alpha" })).rejects.toThrow("site=a");
-        for (const host of [alpha, beta]) await host.call("label-host", { labels: { site: "a" } });
-        for (const [from, to] of [
-          [beta, alpha],
-          [alpha, beta],
-        ] as const) {
-          await until(`${from.name} hears the label`, async () => {
-            const [row] = await from.call("plan", { domain: "home" });
-            return row?.refusal === undefined || undefined;
-          });
-          await from.call("migrate", { domain: "home", to: to.name });
-          expect(await to.call("show", { domain: "home" })).toMatchObject({
-            labels: { tier: "front" },
-            requires: { site: "a" },
-          });
-          await until(`the copy on ${from.name} is compared with the VM`, async () => {
-            const { copies } = await to.call("check", { domain: "home" });
-            expect(copies.flatMap(({ findings }) => findings)).toEqual([]);
-            return copies.find(({ kind, comparedBytes }) => kind === "old-copy" && comparedBytes);
-          });
-        }
-      });
-
-    test("the last host is upgraded while a domain arrives there, and the domain runs", async () => {
-      await beta.call("arm-fault", { point: "destination-owner-persisted", action: "kill" });
-      const arrival = alpha.call("migrate", { domain: "visitor", to: "beta" });
-      arrival.catch(() => undefined);
-      await beta.exited();
-      await upgrade(beta);
-      await runsOn(beta, "visitor");
-      for (const domain of ["visitor", "home", "cut"]) await expectUnharmed(beta, domain);
-      expect(await beta.call("migrate", { domain: "cut", to: "alpha" })).toMatchObject({ rung: "bitmaps" });
-      await expectUnharmed(alpha, "cut");
-    });
-
-    if (isFirst)
-      test.skipIf(NO_QEMU)("a machine that the released version has moved survives its reboot", async () => {
-        const faulty = async (host: ClusterHost): Promise<unknown> => {
-          const { wants } = await host.call("status", {});
-          return wants.find(({ code }) => code === "DOMAIN_ENDS_AT_REBOOT")?.domains;
-        };
-        await until("beta names the machine", async () => ((await faulty(beta)) ? true : undefined));
-        expect(await faulty(beta)).toEqual(["carded"]);
-        await machineWorks(beta, carded);
-        const process = processesOf(join(beta.runDir, carded))[0]!;
-        await tellToReset(join(beta.runDir, carded, "serial"));
-        await until("it runs in another process", async () => {
-          const [next = process] = processesOf(join(beta.runDir, carded));
-          return next === process ? undefined : true;
-        });
-        await machineWorks(beta, carded);
-        await runsOn(beta, "carded");
-        expect(await faulty(beta)).toBeUndefined();
-        // QEMU was not killed, so it is known what the guest has written.
-        expect(await beta.call("migrate", { domain: carded, to: "alpha" })).toMatchObject({
-          rung: "bitmaps",
-        });
-        await machineWorks(alpha, carded);
-        await alpha.call("stop", { domain: carded });
-      });
-
-    test("an upgraded host can go back to the released version", async () => {
-      await alpha.call("invite", {});
-      await alpha.stop();
-      alpha.install(released);
-      await alpha.start();
-      await cluster.formed();
-      await expectUnharmed(alpha, "cut");
-      expect(await alpha.call("migrate", { domain: "cut", to: "beta" })).toMatchObject({ rung: "bitmaps" });
-      await expectUnharmed(beta, "cut");
-    });
-  },
-);
-
-for (const version of VERSIONS) {
-  const reason = whyMissing(version);
-  if (reason !== undefined) test(`a cluster can be upgraded from ${version}`, ({ skip }) => skip(reason!));
-}
+  test("an upgraded host can go back to the released version", async () => {
+    await alpha.call("invite", {});
+    await alpha.stop();
+    alpha.install(released);
+    await alpha.start();
+    await cluster.formed();
+    await expectUnharmed(alpha, "cut");
+    expect(await alpha.call("migrate", { domain: "cut", to: "beta" })).toMatchObject({ rung: "bitmaps" });
+    await expectUnharmed(beta, "cut");
+  });
+});

@@ -1,15 +1,12 @@
 /**
  * OWNERSHIP.md §15.8: tests domains that come back to a host by way of other hosts. The chain of custody (the signed
  * record of a domain's moves) must prove that it is the same domain, so that only what changed is sent. This must
- * also work while a host in the chain is away or revoked, and with hosts of the released version.
+ * also work while a host in the chain is away or revoked.
  */
 
-import { readFile, writeFile } from "node:fs/promises";
 import { afterEach, describe, expect, test } from "vitest";
-import { configFile } from "../../node/config/data-folder.ts";
 import { Cluster, type ClusterHost } from "../../testnet/harness/cluster.ts";
 import { createDomain, expectUnharmed } from "./hosts.ts";
-import { releasedProgram, whyMissing } from "./released-program.ts";
 
 let cluster: Cluster;
 afterEach(() => cluster?.stop());
@@ -25,16 +22,6 @@ async function threeHosts(): Promise<[ClusterHost, ClusterHost, ClusterHost]> {
     ClusterHost,
     ClusterHost,
   ];
-}
-
-/**
- * Removes the setting `http` from a host's configuration. Test clusters have it, but the released version does not
- * know it.
- */
-async function forgetHttp({ dataDir }: ClusterHost): Promise<void> {
-  const file = configFile(dataDir);
-  const { http: _, ...known } = JSON.parse(await readFile(file, "utf8")) as Record<string, unknown>;
-  await writeFile(file, JSON.stringify(known));
 }
 
 describe("when a domain returns to alpha by way of beta and gamma", () => {
@@ -55,24 +42,5 @@ describe("when a domain returns to alpha by way of beta and gamma", () => {
     await beta.kill9();
     expect(await gamma.call("migrate", { domain: "web", to: "alpha" })).toMatchObject({ rung: "bitmaps" });
     await expectUnharmed(alpha, "web");
-  });
-
-  test.skipIf(whyMissing("e57dcd9") !== undefined)("released versions return only changes, too", async () => {
-    const released = await releasedProgram("e57dcd9");
-    const [alpha, beta, gamma] = await threeHosts();
-    for (const host of [beta, gamma]) {
-      await host.stop();
-      host.install(released);
-      await forgetHttp(host);
-      await host.start();
-    }
-    await cluster.formed();
-    await createDomain(alpha, "web");
-    await alpha.call("migrate", { domain: "web", to: "beta" });
-    await beta.call("migrate", { domain: "web", to: "gamma" });
-    expect(await gamma.call("migrate", { domain: "web", to: "alpha" })).toMatchObject({ rung: "bitmaps" });
-    await expectUnharmed(alpha, "web");
-    expect(await alpha.call("migrate", { domain: "web", to: "beta" })).toMatchObject({ rung: "bitmaps" });
-    await expectUnharmed(beta, "web");
   });
 });

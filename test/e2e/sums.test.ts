@@ -1,23 +1,20 @@
 /**
- * Follows the sums of one VM through migrations, points, changed disks and a released program. Each test
+ * Follows the sums of one VM through migrations, changed disks and a restore. Each test
  * continues from the state in which the previous one ended.
  */
 
 import { cpSync, existsSync, mkdtempSync, readdirSync } from "node:fs";
 import { join } from "node:path";
-import { afterAll, beforeAll, describe, expect, test } from "vitest";
+import { afterAll, beforeAll, expect, test } from "vitest";
 import { hostPaths } from "../../node/config/host-paths.ts";
 import { HostSums } from "../../node/data/domains/disks/host-sums.ts";
 import { OpenUndoLogs } from "../../storage/logs/open-undo-logs.ts";
 import { LevelMetadata } from "../../storage/metadata/metadata.ts";
 import { scan } from "../../storage/sums/scan.ts";
 import { Cluster, type ClusterHost } from "../../testnet/harness/cluster.ts";
-import { type Build, sojournJson as jsonOfBuild } from "../../testnet/harness/executable.ts";
 import { until } from "../../testnet/harness/waiting.ts";
-import { createDomain, expectUnharmed, sha256, sojourn, VBD_BYTES } from "./hosts.ts";
-import { releasedProgram, whyMissing } from "./released-program.ts";
+import { createDomain, expectUnharmed, sojourn } from "./hosts.ts";
 
-const BLOCKS = VBD_BYTES / 4096;
 let cluster: Cluster;
 let alpha: ClusterHost;
 let beta: ClusterHost;
@@ -56,21 +53,6 @@ async function expectSummed(host: ClusterHost, unknownMax = 16): Promise<void> {
   expect(await scanned(host)).toMatchObject({ wrong: 0 });
 }
 
-async function untilPoint(owner: ClusterHost): Promise<string> {
-  const nowMs = Date.now();
-  return until("a new point", async () => {
-    const point = (await owner.call("points", { domain: "web" }))[0]?.point;
-    return point !== undefined && Date.parse(point.at) > nowMs ? point.name : undefined;
-  });
-}
-
-async function install(host: ClusterHost, build: Build): Promise<void> {
-  await host.stop();
-  host.install(build);
-  await host.start();
-  await cluster.formed();
-}
-
 test("the copy that a running VM leaves gets the sums of what the guest wrote there, in both directions", async () => {
   await type(alpha, "migrate", "web", "--to", "beta");
   await expectSummed(alpha);
@@ -95,52 +77,6 @@ test("a restore keeps the sums of the blocks that it leaves alone", async () => 
   await type(beta, "restore", "web", "--from", join(cluster.folder, "backup"), "--yes");
   expect(await scanned(beta)).toEqual({ wrong: 0, unknown: 0 });
   await type(beta, "start", "web");
-});
-
-describe.skipIf(whyMissing("b772e3d4"))("with a released program in between", () => {
-  test("it reads our undo logs, and its points leave no wrong sums", async () => {
-    const build = await releasedProgram("b772e3d4");
-    await type(beta, "protect", "web", "--on", "alpha", "--every", "10s", "--keep", "30");
-    const point = await untilPoint(beta);
-    await untilPoint(beta);
-    const backup = (name: string): string[] => [
-      "backup",
-      "web",
-      "--point",
-      point,
-      "--to",
-      join(cluster.folder, name),
-    ];
-    await type(alpha, ...backup("before"));
-    await install(alpha, build);
-    await untilPoint(beta);
-    await jsonOfBuild([...backup("released"), "--address", alpha.socketPath], { build });
-    await alpha.stop();
-    expect(await scanned(alpha)).toEqual({ wrong: 0, unknown: BLOCKS });
-    await install(alpha, "sources");
-    await type(alpha, ...backup("after"));
-    const hashes = ["before", "released", "after"].map((name) =>
-      sha256(join(cluster.folder, name, "root.raw")),
-    );
-    expect(new Set(hashes).size).toBe(1);
-    await type(beta, "end", "replication", "web");
-  });
-
-  test("a guest's writes under it, and its migrations, leave no wrong sums", async () => {
-    const build = await releasedProgram("b772e3d4");
-    await install(beta, build);
-    await expectUnharmed(beta, "web");
-    await install(beta, "sources");
-    await type(beta, "migrate", "web", "--to", "alpha");
-    await expectSummed(beta, BLOCKS / 2);
-    await install(beta, build);
-    await type(alpha, "migrate", "web", "--to", "beta");
-    expect(await scanned(alpha)).toMatchObject({ wrong: 0 });
-    await jsonOfBuild(["migrate", "web", "--to", "alpha", "--address", beta.socketPath], { build });
-    expect(await scanned(beta)).toEqual({ wrong: 0, unknown: BLOCKS });
-    await install(beta, "sources");
-    await type(alpha, "migrate", "web", "--to", "beta");
-  });
 });
 
 test("a purge removes the sums", async () => {

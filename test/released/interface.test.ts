@@ -1,4 +1,4 @@
-/** Compares all that scripts, programs and people can use with what the released versions had. */
+/** Compares all that scripts, programs and people can use with what the last release had. */
 
 import { readFileSync } from "node:fs";
 import { join } from "node:path";
@@ -8,20 +8,33 @@ import { brokenLines, interfaceLines } from "./interface-lines.ts";
 
 const ROOT = join(import.meta.dirname, "..", "..");
 
-test.each(["de56945", "5344a258", "b772e3d4", "e5120dfa"])(
-  "what ran against %s runs on: commands, settings, errors, RPC methods, HTTP",
-  async (version) => {
-    const released = readFileSync(join(import.meta.dirname, `${version}.txt`), "utf8")
-      .trim()
-      .split("\n");
-    await using http = await startTestHttp({});
-    const { json } = await http.ask("/openapi.json", { role: "none" });
-    const today = await interfaceLines(ROOT, json);
-    const compared = released.filter((line) => !line.startsWith("metric "));
-    expect(compared.length).toBeGreaterThan(1000);
-    expect(brokenLines(compared, today)).toEqual([]);
-  },
-);
+/** What this version has dropped on purpose. The changelog has an upgrade step for each entry. */
+const REMOVED: readonly RegExp[] = [
+  // The former names of flags.
+  /^command (create|set) --(rename-|remove-)?vbd=$/,
+  /^command protect --(no-)?restart$/,
+  /^command status --(put-away|bring-back)=$/,
+  // An error that nothing threw.
+  /\bREPLICA_MODIFIED\b/,
+  // These told of hosts and guests from before 0.6.0.
+  /\.(protectionLost|endsAtReboot) /,
+  /\bDOMAIN_ENDS_AT_REBOOT\b/,
+];
+
+test("what ran against 0.6.0 runs on: commands, settings, errors, RPC methods, HTTP", async () => {
+  const released = readFileSync(join(import.meta.dirname, "46c5462d.txt"), "utf8")
+    .trim()
+    .split("\n");
+  await using http = await startTestHttp({});
+  const { json } = await http.ask("/openapi.json", { role: "none" });
+  const today = await interfaceLines(ROOT, json);
+  const compared = released.filter(
+    (line) => !line.startsWith("metric ") && !REMOVED.some((removed) => removed.test(line)),
+  );
+  expect(compared.length).toBeGreaterThan(1000);
+  expect(brokenLines(compared, today)).toEqual([]);
+  expect(REMOVED.filter((removed) => !released.some((line) => removed.test(line)))).toEqual([]);
+});
 
 test("a lost field, value or option counts as broken, and so does a parameter that is newly needed", () => {
   const released = ["param move object", "param move.to needed", "param move.way = 1", "command move --to="];

@@ -28,13 +28,6 @@ export const ALLOWED_SKIPS: readonly AllowedSkip[] = [
  */
 export const LEFT_TO_GATE: readonly { reason: string; titles: readonly string[] }[] = [
   {
-    reason: "CI runs it with the newest release",
-    titles: [
-      ...["e57dcd9", "de56945", "5344a258", "b772e3d4"].map((version) => `when ${version} is upgraded`),
-      ...["5344a258", "b772e3d4"].map((version) => `data that ${version} has made`),
-    ],
-  },
-  {
     reason: "CI runs it with qcow2",
     titles: [
       "through external snapshots of a raw disk",

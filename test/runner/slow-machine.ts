@@ -5,19 +5,6 @@
 
 export const LEFT_ON_SLOW_MACHINE: readonly { reason: string; titles: readonly string[] }[] = [
   {
-    reason: "CI runs other tests with released versions",
-    titles: [
-      "this version finishes a turn that 0.5.0 began",
-      "a host of a released version neither blocks a run",
-      "released versions return only changes, too",
-      "a VM keeps its labels and its home across a host of 0.4.0",
-      "`plan` and `migrate` say that a released host does not go on with the protection",
-      "an upgraded host imports the export, and a released host then sends it the rest",
-      "an upgraded host replicates to a released one",
-      "a VM with failover runs on while its host is upgraded",
-    ],
-  },
-  {
     reason: "CI runs other changes of a libvirt VM and its disks",
     titles: [
       "does nothing during a pass over uncached disks",

@@ -10,8 +10,8 @@
 set -euo pipefail
 cd "$(dirname "$0")/../../.."
 export PATH="$PWD/node_modules/.bin:$PATH"
-# The first version that had a Debian package.
-RELEASED=de56945afeaba99e9095e474c273e731b37415bc
+# The last release.
+RELEASED=$(grep -oE '\b[0-9a-f]{40}\b' test/e2e/released-program.ts | tail -n 1)
 
 if [ "${1-}" = inside ]; then
   base=$2

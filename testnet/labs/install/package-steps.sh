@@ -42,7 +42,7 @@ man -w sojourn >/dev/null 2>&1 || [ -e /usr/share/man/man1/sojourn.1.gz ] || fai
 sojourn init --name alpha --listen 127.0.0.1:4701 --data-listen 127.0.0.1:4702 >/dev/null
 up
 HOST=$(host)
-sojourn create web --hypervisor wasm --memory 8MiB --vbd root=16MiB --workload web --fill 4MiB >/dev/null
+sojourn create web --hypervisor wasm --memory 8MiB --disk root=16MiB --workload web --fill 4MiB >/dev/null
 
 # The administrator changes a whole unit, as `systemctl edit --full` does.
 cp /usr/lib/systemd/system/sojourn.service $UNITS
@@ -83,7 +83,7 @@ sojourn setup --service --yes --data-dir /srv/other >/dev/null
 install third
 grep -q 'up --data-dir /srv/other --existing-host$' $UNITS/sojourn.service || fail "the update has forgotten the other data folder"
 up --data-dir /srv/other
-sojourn create mail --hypervisor wasm --memory 8MiB --vbd root=16MiB --workload web >/dev/null
+sojourn create mail --hypervisor wasm --memory 8MiB --disk root=16MiB --workload web >/dev/null
 unset SOJOURN_DATA
 remove && fail "removed under a domain of a daemon with another data folder"
 SOJOURN_DATA=/srv/other sojourn stop mail >/dev/null
