@@ -13,7 +13,7 @@ import { UsageError } from "./output.ts";
 const COPY = "copy:";
 
 /**
- * Reads --vbd. "root=4GiB": a new disk. "data=/srv/data.img" or "data=./data.img": this file, in place.
+ * Reads --disk. "root=4GiB": a new disk. "data=/srv/data.img" or "data=./data.img": this file, in place.
  * "data=copy:/srv/data.img": a new disk that starts as a copy of this file.
  */
 export function vbdRequest(text: string): VbdRequest {

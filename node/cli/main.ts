@@ -11,7 +11,6 @@ import type { ApiErrorBody } from "../contract/api.ts";
 import { VERSION } from "../version.ts";
 import { addCommands } from "./commands.ts";
 import { arrange } from "./early-options.ts";
-import { addFormerFlags } from "./former-flags.ts";
 import { aboutOne, otherWord, withoutWrongSuggestion } from "./other-words.ts";
 import { describeFailure, printFailure } from "./output.ts";
 import { DESCRIPTION, overview } from "./overview.ts";
@@ -66,7 +65,6 @@ export async function buildProgram(args: readonly string[] = []): Promise<Comman
     // Keep commander from printing errors. `runCli` prints each error once, and all in the same form.
     .configureOutput({ outputError: () => {} });
   await addCommands(program, args, runCli);
-  for (const command of program.commands) addFormerFlags(command);
   // Set this last: commands inherit the settings that the program has when they are added.
   program.configureHelp({ formatHelp: () => overview({ all: args.includes("--all") }) });
   return program;

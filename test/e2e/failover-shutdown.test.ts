@@ -65,7 +65,7 @@ test("the guest runs on when its voters have shut down, and failover resumes whe
   await expectUnharmed(alpha, "web");
   expect((await sojourn(alpha, "list")).stdout).toContain("running, failover paused");
   expect((await sojourn(alpha, "status")).stdout).toContain("web would not fail over: failover is paused");
-  await refusal(alpha, ["protect", "web", "--no-restart"], "DOMAIN_GUARDED");
+  await refusal(alpha, ["protect", "web", "--no-failover"], "DOMAIN_GUARDED");
   await Promise.all(voters.map((host) => host.start()));
   await untilReady();
   const seenByBeta = async (): Promise<string | undefined> =>

@@ -16,7 +16,7 @@ test("a host without the VM or its replica reports a failed migration, and a rep
   const problems = async (wanted: string): Promise<Want[]> =>
     (await gamma.call("status", {})).wants.filter(({ code }) => code === wanted);
   await createDomain(alpha, "web");
-  await sojournJson(alpha, "protect", "web", "--on", "beta", "--every", "10s", "--restart");
+  await sojournJson(alpha, "protect", "web", "--on", "beta", "--every", "10s", "--failover");
   await expect
     .poll(() => gamma.call("show", { domain: "web" }))
     .toMatchObject({ protection: [{ hostName: "beta", everySeconds: 10, point: expect.anything() }] });

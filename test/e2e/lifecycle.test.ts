@@ -34,7 +34,7 @@ import { alpha, beta, startTwoHosts } from "./two-hosts.ts";
 startTwoHosts();
 
 test("a domain can be created, listed, planned, migrated, verified, stopped, started and destroyed", async () => {
-  const create = ["create", "web", "--memory", "8MiB", "--vbd", "root=32MiB", "--workload", "web"];
+  const create = ["create", "web", "--memory", "8MiB", "--disk", "root=32MiB", "--workload", "web"];
   const created = await sojournJson<{ domain: string }>(alpha, ...create, "--fill", "4MiB", "--seed", "7");
   await guestIsFilled(alpha, { domain: "web", onFigures: () => undefined });
 

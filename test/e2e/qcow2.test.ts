@@ -47,7 +47,7 @@ describe.skipIf(!CAN_RUN_QEMU || !isInstalled("qemu-img"))("a QEMU domain with a
     host === alpha ? image : join(host.dataDir, "vbds", id, "root.qcow2");
   const create = (name: string, path: string): string[] => [
     ...["create", name, "--hypervisor", "qemu", "--memory", "32MiB"],
-    ...["--vbd", `root=${path}`, "--vbd", "data=1MiB"],
+    ...["--disk", `root=${path}`, "--disk", "data=1MiB"],
   ];
   const migrate = (from: ClusterHost, to: ClusterHost): Promise<HopReport> =>
     from.call("migrate", { domain: "vm", to: to.name });

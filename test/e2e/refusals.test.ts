@@ -64,7 +64,7 @@ describe("when a request is wrong", () => {
     ["the host where the VM is", ["migrate", "web", "alpha"], "MIGRATION_TO_SELF", "alpha"],
     [
       "a name that is already used",
-      ["create", "web", "--memory", "8MiB", "--vbd", "root=1MiB"],
+      ["create", "web", "--memory", "8MiB", "--disk", "root=1MiB"],
       "DOMAIN_EXISTS",
       "web",
     ],
@@ -95,7 +95,7 @@ describe("when a request is wrong", () => {
     closeSync(openSync(path, "w"));
     truncateSync(path, VBD_BYTES);
     expect(
-      (await sojourn(alpha, ...create("lent", "--hypervisor", "wasm", "--vbd", `root=${path}`))).code,
+      (await sojourn(alpha, ...create("lent", "--hypervisor", "wasm", "--disk", `root=${path}`))).code,
     ).toBe(0);
     expect((await sojourn(alpha, "stop", "lent")).code).toBe(0);
     await rm(path);
@@ -103,7 +103,7 @@ describe("when a request is wrong", () => {
       [["stop", "lent"], 1, /: lent is off, and has to be running for this \(DOMAIN_STATE\)/],
       [["resize", "web", "root", "4KiB"], 2, /cannot be shrunk.*\n {2}remedy: see `sojourn resize --help`/],
       [["start", "lent"], 1, /: there is no \S+lent.img \(FILE_MISSING\)\n {2}remedy: put it back/],
-      [create("x", "--vbd", `root=${cluster.folder}`), 1, /: \S+ cannot be used: .*file nor a block device/],
+      [create("x", "--disk", `root=${cluster.folder}`), 1, /: \S+ cannot be used: .*file nor a block device/],
       [create("x", "--workload", "nope"), 2, /: the VM's settings cannot be used: workload: .*"web"/],
       [["create", "x", "--memory", "1KiB"], 2, /: the VM's memory cannot be used: .*at least 4MiB/],
     ];

@@ -66,7 +66,7 @@ const isReady = ({ restart }: DomainDetail): boolean =>
 
 test("the domain of a lost host boots on the host with its copy, and the old owner does not run it again", async () => {
   const [alpha, beta, gamma] = await threeHosts();
-  const begun = await sojourn(alpha, "protect", "web", "--restart", "--witness", "gamma");
+  const begun = await sojourn(alpha, "protect", "web", "--failover", "--witness", "gamma");
   expect(begun.stdout, begun.stderr).toContain("web has automatic failover. alpha, beta, gamma vote");
   const before = await untilShown(alpha, isReady);
   expect(before).toMatchObject({
@@ -128,14 +128,14 @@ test("a guarded domain migrates, stops, crashes, and runs on an operator's word 
     "beta",
     "--every",
     "10s",
-    "--restart",
+    "--failover",
   );
   expect(on.restart).toMatchObject({ patience: 1, term: 1 });
   await refusal(alpha, ["release", "web"], "DOMAIN_GUARDED");
   expect((await refusal(alpha, ["leave"], "DOMAIN_GUARDED")).remedy).toContain("`sojourn migrate web HOST`");
   const undo = ["setup", "--service", "--undo", "--yes", "--program", "/usr/bin/sojourn", "--data-dir", "/"];
   expect((await runSojourn([...undo, "--root", alpha.dataDir])).stderr).toContain("still has VMs: web");
-  await refusal(alpha, ["protect", "web", "--restart", "--witness", "gama"], "HOST_UNKNOWN");
+  await refusal(alpha, ["protect", "web", "--failover", "--witness", "gama"], "HOST_UNKNOWN");
   await untilShown(alpha, isReady);
 
   await sojournJson(alpha, "migrate", "web", "gamma");
@@ -148,12 +148,12 @@ test("a guarded domain migrates, stops, crashes, and runs on an operator's word 
   await sojournJson(gamma, "start", "web");
   await untilShown(beta, ({ restart }) => restart?.state !== "stopped");
 
-  const off = await sojournJson<Restarting>(gamma, "protect", "web", "--no-restart");
+  const off = await sojournJson<Restarting>(gamma, "protect", "web", "--no-failover");
   expect(off.restart).toBeUndefined();
   await untilShown(alpha, ({ restart }) => restart === undefined);
-  const patient = await sojournJson<Restarting>(gamma, "protect", "web", "--restart", "--patience", "3");
+  const patient = await sojournJson<Restarting>(gamma, "protect", "web", "--failover", "--patience", "3");
   expect(patient.restart?.leaseSeconds).toBeGreaterThan(24);
-  const quick = await sojournJson<Restarting>(gamma, "protect", "web", "--restart", "--patience", "1");
+  const quick = await sojournJson<Restarting>(gamma, "protect", "web", "--failover", "--patience", "1");
   expect(quick.restart?.leaseSeconds).toBeLessThanOrEqual(12);
 
   // Its host is back before the voters are free, so it boots where it was.
@@ -168,7 +168,7 @@ test("a guarded domain migrates, stops, crashes, and runs on an operator's word 
     isFine: false,
     wants: expect.arrayContaining([expect.objectContaining({ code: "RESTART_STUCK" })]),
   });
-  await refusal(gamma, ["protect", "web", "--no-restart"], "DOMAIN_GUARDED");
+  await refusal(gamma, ["protect", "web", "--no-failover"], "DOMAIN_GUARDED");
   await refusal(gamma, ["revoke", "beta"], "DOMAIN_GUARDED");
 
   // An adoption that fails changes nothing: the guest goes on when a voter returns.
@@ -185,7 +185,7 @@ test("a guarded domain migrates, stops, crashes, and runs on an operator's word 
 
 test("a renamed domain with a larger disk restarts on the next host if the elected one cannot boot it", async () => {
   const [alpha, beta, gamma] = await threeHosts("shop");
-  await sojournJson(alpha, "protect", "shop", "--on", "beta", "--every", "10s", "--restart");
+  await sojournJson(alpha, "protect", "shop", "--on", "beta", "--every", "10s", "--failover");
   await sojournJson(alpha, "protect", "shop", "--on", "gamma", "--every", "15s");
   await sojournJson(alpha, "set", "shop", "--name", "web");
   await sojournJson(alpha, "resize", "web", "root", "40MiB");
@@ -228,7 +228,7 @@ test("a replica with a long interval can take over soon after failover is enable
 
 test("`drain` moves a guarded domain to the host that would take over", async () => {
   const [alpha, beta] = await threeHosts();
-  await sojournJson(alpha, "protect", "web", "--restart", "--witness", "gamma");
+  await sojournJson(alpha, "protect", "web", "--failover", "--witness", "gamma");
   await untilShown(alpha, isReady);
   const untried = (await alpha.call("metrics", {})).find(({ name }) => name.endsWith("restart_copy_untried"));
   expect(untried?.samples).toEqual([{ labels: { domain: "web", host: "beta" }, value: 1 }]);
@@ -257,7 +257,7 @@ test("a busy VM that `migrate` or `drain` restarts has failover again at its des
     config: JSON.stringify(work),
   });
   await expectUnharmed(alpha, "web");
-  await sojournJson(alpha, "protect", "web", "--on", "beta", "--restart", "--witness", "gamma");
+  await sojournJson(alpha, "protect", "web", "--on", "beta", "--failover", "--witness", "gamma");
   await untilShown(alpha, isReady);
   const busy = ["--max-downtime", "100ms", "--if-busy", "restart"];
   for (const [from, to, command, words] of [
@@ -275,7 +275,7 @@ test("a busy VM that `migrate` or `drain` restarts has failover again at its des
 
 test("a voter whose journal comes from a backup is blank, and one that has only lost power is not", async () => {
   const [alpha, , gamma] = await threeHosts();
-  await sojournJson(alpha, "protect", "web", "--on", "beta", "--restart", "--patience", "3");
+  await sojournJson(alpha, "protect", "web", "--on", "beta", "--failover", "--patience", "3");
   await untilShown(alpha, isReady);
   const afterStart = async (): Promise<unknown> => {
     await gamma.start();
@@ -295,7 +295,7 @@ test("a voter whose journal comes from a backup is blank, and one that has only 
 
 test("an owner that hears of an election suspends its guest before its lease is over", async () => {
   const [alpha, beta, gamma] = await threeHosts();
-  await sojournJson(alpha, "protect", "web", "--on", "beta", "--restart", "--patience", "3");
+  await sojournJson(alpha, "protect", "web", "--on", "beta", "--failover", "--patience", "3");
   await untilShown(alpha, isReady);
   // For alpha, this is an election that took place while its clock stood still.
   await gamma.stop();
@@ -330,7 +330,7 @@ test.skipIf(!mayMount())(
     });
     const alpha = cluster.host("alpha");
     await createDomain(alpha, "web");
-    await sojournJson(alpha, "protect", "web", "--restart", "--patience", "2");
+    await sojournJson(alpha, "protect", "web", "--failover", "--patience", "2");
     const namesBoth = ({ restart }: DomainDetail): boolean =>
       /beta.*gamma|gamma.*beta/.test(`${restart?.problem}`);
     await untilShown(alpha, namesBoth);
@@ -350,7 +350,7 @@ test.skipIf(!mayMount())(
 
 test("a daemon renews its leases just before it ends", async () => {
   const [alpha] = await threeHosts();
-  await sojournJson(alpha, "protect", "web", "--on", "beta", "--restart", "--patience", "10");
+  await sojournJson(alpha, "protect", "web", "--on", "beta", "--failover", "--patience", "10");
   await untilShown(alpha, isReady);
   const stoppedAtMs = uptimeMs();
   await alpha.stop();

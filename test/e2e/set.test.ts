@@ -44,7 +44,7 @@ test("a domain with a new name, more memory, a larger and a new disk migrates ba
   await alpha.call("stop", { domain: "web" });
   const before = readFileSync((await filesOf(alpha, "web")).root!);
 
-  const smaller = await sojourn(alpha, "set", "web", "--memory", "16MiB", "--vbd", "root=16MiB");
+  const smaller = await sojourn(alpha, "set", "web", "--memory", "16MiB", "--disk", "root=16MiB");
   expect({ code: smaller.code, stderr: smaller.stderr }).toEqual({
     code: 2,
     stderr: expect.stringContaining("cannot be shrunk"),
@@ -52,7 +52,7 @@ test("a domain with a new name, more memory, a larger and a new disk migrates ba
   expect(await alpha.call("show", { domain: "web" })).toMatchObject({ memoryBytes: 8 * MIB });
 
   const options = ["--name", "shop", "--memory", "16MiB", "--config", `{"fillBytes": ${MIB}}`];
-  const printed = await change(alpha, "web", ...options, "--vbd", "root=48MiB", "--vbd", "data=24MiB");
+  const printed = await change(alpha, "web", ...options, "--disk", "root=48MiB", "--disk", "data=24MiB");
   expect(printed).toBe("changed web: it is called shop now\n");
   const named = await until("beta has heard the new name", async () => {
     const rows = await beta.call("list", {});
@@ -94,11 +94,11 @@ test("a disk that takes the name of a removed one replaces the old copy on the o
   writeFileSync(data, randomBytes(24 * MIB));
   const old = (await filesOf(alpha, "shop")).data!;
   const oldHash = sha256(old);
-  const printed = await change(alpha, "shop", "--remove-vbd", "data");
+  const printed = await change(alpha, "shop", "--remove-disk", "data");
   const [, place = ""] = /data is removed; its data stays in (\S+)/.exec(printed) ?? [];
   expect(existsSync(old)).toBe(false);
   expect(sha256(place)).toBe(oldHash);
-  await change(alpha, "shop", "--vbd", `data=${data}`);
+  await change(alpha, "shop", "--disk", `data=${data}`);
   await alpha.call("start", { domain: "shop" });
   const [plan] = await sojournJson<PlanRow[]>(alpha, "plan", "shop");
   expect(plan!.vbds.map(({ rung }) => rung)).toEqual(["bitmaps", "hashes"]);
@@ -112,7 +112,7 @@ test("a renamed disk keeps its data and its changed blocks; a name can change wh
   await expectUnharmed(beta, "store");
   await beta.call("stop", { domain: "store" });
   const hash = sha256((await filesOf(beta, "store")).data!);
-  expect(await change(beta, "store", "--rename-vbd", "data=archive")).toContain("under its old name");
+  expect(await change(beta, "store", "--rename-disk", "data=archive")).toContain("under its old name");
   expect(sha256((await filesOf(beta, "store")).archive!)).toBe(hash);
   await beta.call("start", { domain: "store" });
   await beta.call("migrate", { domain: "store", to: "alpha" });

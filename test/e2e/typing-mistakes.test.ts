@@ -119,7 +119,7 @@ const MISTAKES: Readonly<Record<string, readonly [typed: string, right: string][
     ["protect web --on alpha", ""],
   ],
   "protect --off": [["protect web --off betta", "beta"]],
-  "protect --witness": [["protect web --restart --witness betta", "beta"]],
+  "protect --witness": [["protect web --failover --witness betta", "beta"]],
   "backup vm": [["backup wbe --run true", "web"]],
   "try vm": [["try wbe --on beta", "web"]],
   "try --on": [["try web --on betta", "beta"]],

@@ -180,7 +180,7 @@ test.skipIf(!canBoot)(
     await until("the daemon has nothing to do", isOver, { timeoutMs: TIMEOUT_MS / 3 });
     await run("sojourn", "init", "--listen", "127.0.0.1:4701", "--data-listen", "127.0.0.1:4702");
     await run("systemctl", "start", "sojourn", "sojourn-domains");
-    await run("sojourn", "create", "web", "--memory", "16MiB", "--vbd", "root=64MiB", "--workload", "web");
+    await run("sojourn", "create", "web", "--memory", "16MiB", "--disk", "root=64MiB", "--workload", "web");
     await run("truncate", "-s", "16M", "/srv/lost.img");
     await run(
       "sojourn",
@@ -190,7 +190,7 @@ test.skipIf(!canBoot)(
       "wasm",
       "--memory",
       "16MiB",
-      "--vbd",
+      "--disk",
       "root=/srv/lost.img",
     );
     const guest = (await run("pgrep", "-f", "guest-process")).stdout;
@@ -258,9 +258,11 @@ test.skipIf(!canBoot)(
       );
       await run("systemd-run", "--unit", name, "/usr/local/bin/sojourn", "up", "--data-dir", `/srv/${name}`);
     }
-    await run("sojourn", "create", "web", "--memory", "16MiB", "--vbd", "root=16MiB", "--workload", "idle");
+    await run("sojourn", "create", "web", "--memory", "16MiB", "--disk", "root=16MiB", "--workload", "idle");
     expect(await fuse("LoadState")).toBe("not-found");
-    await eventually("the guard begins", () => run("sojourn", "protect", "web", "--on", "beta", "--restart"));
+    await eventually("the guard begins", () =>
+      run("sojourn", "protect", "web", "--on", "beta", "--failover"),
+    );
     // Otherwise beta would take over if this host's daemon is slow to start again.
     await run("systemctl", "stop", "beta");
     const first = await fuse();
@@ -278,7 +280,7 @@ test.skipIf(!canBoot)(
     );
     await run("systemctl", "start", "sojourn");
     await eventually("the VM runs again", async () => (await stateOf("web")) === "running");
-    await eventually("the guard ends", () => run("sojourn", "protect", "web", "--no-restart"));
+    await eventually("the guard ends", () => run("sojourn", "protect", "web", "--no-failover"));
     await eventually("the unit is gone", async () => (await fuse("LoadState")) === "not-found");
   },
   TIMEOUT_MS,

@@ -12,7 +12,7 @@ export const SCENARIOS = {
   copies: { ...three, name: "a second copy", holders: [0, 1, 2] },
   handover: { ...three, name: "a migration", budgets: { handovers: 1 } },
   loss: { ...three, name: "a lost or repaired journal", budgets: { losses: 1 } },
-  end: { ...three, name: "--no-restart", budgets: { ends: 1 } },
+  end: { ...three, name: "--no-failover", budgets: { ends: 1 } },
   adoption: { ...three, name: "--adopt", budgets: { adoptions: 1 } },
   pause: { ...three, name: "a pause of the failover", budgets: { pauses: 1 } },
   change: { ...three, name: "a change of voters", hosts: 4, nextVoters: [0, 1, 3], budgets: { changes: 1 } },

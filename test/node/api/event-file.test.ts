@@ -100,7 +100,7 @@ test("events that could not be written to the disk are written together with the
   expect((await readFile(path, "utf8")).split("\n")).toHaveLength(3);
 });
 
-test("`status --put-away` still hides a domain's reminder after a restart, unless its file is damaged", async () => {
+test("`status --mute` still hides a domain's reminder after a restart, unless its file is damaged", async () => {
   const file = join(folder, "put-away.json");
   const singleCopy = new SingleCopyDomains(file, log);
   await Promise.all([

@@ -1,4 +1,4 @@
-/** Tests which host `protect --restart` chooses for the copy, and what it then says. */
+/** Tests which host `protect --failover` chooses for the copy, and what it then says. */
 
 import { expect, test } from "vitest";
 import type { ApiDeps } from "../../../node/api/deps.ts";
@@ -74,7 +74,7 @@ test.each([
   expect(copies).toEqual([chosen]);
 });
 
-test("`protect --restart` says so if no host has enough memory", async () => {
+test("`protect --failover` says so if no host has enough memory", async () => {
   expect(formatRestarting(await guardWeb(await alphaWith({ beta: 1, gamma: 1 })))).toContain(
     "no host could take over now: beta has 1GiB of memory free, and the VM needs 2GiB; stop a VM on beta",
   );
@@ -92,7 +92,7 @@ test.each([
 });
 
 test.each([{}, { beta: 8 }])(
-  "`protect --restart` is refused if the other hosts are only %j, and makes no copy",
+  "`protect --failover` is refused if the other hosts are only %j, and makes no copy",
   async (free) => {
     const copies: string[] = [];
     await expect(guardWeb(await alphaWith(free, copies))).rejects.toMatchObject({

@@ -424,14 +424,14 @@ describe("when a user asks for the status", () => {
     expect(sentence).toContain("1 more is urgent.");
   });
 
-  test("`status --put-away` hides the reminder for one domain, and `--bring-back` shows it again", async () => {
+  test("`status --mute` hides the reminder for one domain, and `--unmute` shows it again", async () => {
     await using daemon = await startTestDaemon({
       "put-away": ({ domain, back = false }) => ({ domain: "id-1", name: domain, isPutAway: !back }),
     });
-    const { stdout } = await runSojourn(["status", "--put-away", "web"], daemon);
+    const { stdout } = await runSojourn(["status", "--mute", "web"], daemon);
     expect(stdout).toContain("web needs no replica");
-    expect((await runSojourn(["status", "--bring-back", "web"], daemon)).stdout).toContain("reminds again");
-    expect((await runSojourn(["status", "--put-away", "a", "--bring-back", "b"], daemon)).code).toBe(2);
+    expect((await runSojourn(["status", "--unmute", "web"], daemon)).stdout).toContain("reminds again");
+    expect((await runSojourn(["status", "--mute", "a", "--unmute", "b"], daemon)).code).toBe(2);
   });
 
   test("`sojourn status` exits with 0, or with 1 if a problem is urgent", async () => {

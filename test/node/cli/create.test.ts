@@ -52,7 +52,7 @@ describe("with `sojourn create`", () => {
   test("a test guest that is made of an image says what it does with it, unless it was asked for", async () => {
     for (const image of [
       ["--image", "/srv/web.qcow2"],
-      ["--vbd", "root=copy:/srv/web.qcow2"],
+      ["--disk", "root=copy:/srv/web.qcow2"],
     ]) {
       await created(["web", ...image]);
       expect(printed).toContain("--hypervisor qemu");
@@ -64,16 +64,23 @@ describe("with `sojourn create`", () => {
         expect(printed).toBe("");
       }
     }
-    await created(["web", "--vbd", "root=1GiB"]);
+    await created(["web", "--disk", "root=1GiB"]);
     expect(printed).toBe("");
   });
 
   test("`--flatten` asks for a flat copy of an image, and is refused without an image", async () => {
     const params = await created(["web", "--memory", "64MiB", "--image", "/srv/web.qcow2", "--flatten"]);
     expect(params.vbds).toEqual([{ name: "root", image: "/srv/web.qcow2", flatten: true }]);
-    const seed = await created(["web", "--vbd", "root=1GiB", "--vbd", "seed=copy:/srv/seed.iso"]);
+    const seed = await created(["web", "--disk", "root=1GiB", "--disk", "seed=copy:/srv/seed.iso"]);
     expect(seed.vbds[1]).toEqual({ name: "seed", image: "/srv/seed.iso" });
-    const other = await created(["web", "--vbd", "root=1GiB", "--vbd", "data=copy:/srv/d.vmdk", "--flatten"]);
+    const other = await created([
+      "web",
+      "--disk",
+      "root=1GiB",
+      "--disk",
+      "data=copy:/srv/d.vmdk",
+      "--flatten",
+    ]);
     expect(other.vbds[1]).toEqual({ name: "data", image: "/srv/d.vmdk", flatten: true });
     const outcome = await runSojourn(["create", "web", "--memory", "64MiB", "--flatten"]);
     expect(outcome).toMatchObject({ code: 2, stderr: expect.stringContaining("--image") });
@@ -101,7 +108,7 @@ describe("with `sojourn create`", () => {
       async (kind) => {
         const seen: Api["create"]["params"][] = [];
         await using daemon = await daemonOf(["wasm", kind], seen);
-        const args = ["create", "srv", "--memory", "1GiB", "--vbd", `root=${disk}`];
+        const args = ["create", "srv", "--memory", "1GiB", "--disk", `root=${disk}`];
         const { code, stdout } = await runSojourn(args, daemon);
         expect({ code, stdout }).toEqual({ code: 0, stdout: "created srv (id-1)\n  as it is\n" });
         expect(seen).toMatchObject([{ hypervisor: kind, vbds: [{ name: "root", path: disk }] }]);
@@ -109,7 +116,7 @@ describe("with `sojourn create`", () => {
     );
 
     test("a new disk gets a test guest, which says so where real machines can run", async () => {
-      const args = ["create", "srv", "--memory", "1GiB", "--vbd", "root=1GiB"];
+      const args = ["create", "srv", "--memory", "1GiB", "--disk", "root=1GiB"];
       for (const [hypervisors, more, note] of [
         [
           ["qemu", "wasm"],
@@ -133,7 +140,7 @@ describe("with `sojourn create`", () => {
       async (hypervisors) => {
         const seen: Api["create"]["params"][] = [];
         await using daemon = await daemonOf(hypervisors, seen);
-        const args = ["create", "srv", "--memory", "1GiB", "--vbd", `root=${disk}`];
+        const args = ["create", "srv", "--memory", "1GiB", "--disk", `root=${disk}`];
         const { code, stderr } = await runSojourn(args, daemon);
         expect({ code, stderr, seen }).toEqual({
           code: 2,
@@ -148,7 +155,7 @@ describe("with `sojourn create`", () => {
     test("an existing disk is overwritten by the test guest only with `--overwrite-disks`", async () => {
       const seen: Api["create"]["params"][] = [];
       await using daemon = await daemonOf(["wasm"], seen);
-      const args = ["create", "srv", "--vbd", `root=${disk}`];
+      const args = ["create", "srv", "--disk", `root=${disk}`];
       for (const more of [[], ["--overwrite-disks"]]) {
         await runSojourn([...args, "--hypervisor", "wasm", ...more], daemon);
       }

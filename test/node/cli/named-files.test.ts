@@ -16,7 +16,7 @@ afterAll(() => rmSync(folder, { recursive: true }));
 
 test.each([
   ["create", "--from-xl", image],
-  ["create", "web", "--hypervisor", "wasm", "--memory", "4MiB", "--vbd", "root=8MiB", "--config", image],
+  ["create", "web", "--hypervisor", "wasm", "--memory", "4MiB", "--disk", "root=8MiB", "--config", image],
   ["history", "--chain", "/dev/zero"],
   ["join", image, "--data-dir", join(folder, "new")],
   ["up", "--data-dir", folder],

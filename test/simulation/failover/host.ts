@@ -131,7 +131,7 @@ export class Host {
     this.#watchLease();
   }
 
-  /** Does what `protect --restart` does, also to change the voters. */
+  /** Does what `protect --failover` does, also to change the voters. */
   beginGuard(voters: readonly Host[]): void {
     const { state, journal } = this;
     if (state === undefined || !this.isOwner || !voters.every((voter) => this.#world.connects(this, voter)))

@@ -91,10 +91,10 @@ describe.skipIf(!maySites() || miniupnpdPath() === undefined)("sites behind NAT"
     expect(await wantsOf("hub", "NO_WAY")).toEqual([]);
   });
 
-  test("`protect --restart` and every host's `status` name a relay whose loss would suspend a guest", async () => {
+  test("`protect --failover` and every host's `status` name a relay whose loss would suspend a guest", async () => {
     await createGuest(cluster.host("c1"), "db", MIB);
     const risk = "The loss of hub alone would suspend db";
-    expect(await printed("c1", "protect", "db", "--on", "b1", "--restart", "--witness", "hub")).toContain(
+    expect(await printed("c1", "protect", "db", "--on", "b1", "--failover", "--witness", "hub")).toContain(
       risk,
     );
     await expect.poll(() => wantsOf("hub", "RESTART_NEEDS_RELAY")).toEqual([expect.stringContaining(risk)]);

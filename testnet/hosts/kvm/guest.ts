@@ -71,7 +71,7 @@ export class Guest {
     } else if (cpu === undefined) {
       const nics = [{ mac: this.#mac, backend: { type: "bridge", bridge: "virbr0" } }];
       await host.must(
-        `sojourn create ${name} --hypervisor qemu --memory 160MiB --vbd root=${image} --vbd data=${volume} ` +
+        `sojourn create ${name} --hypervisor qemu --memory 160MiB --disk root=${image} --disk data=${volume} ` +
           `--config '${JSON.stringify({ nics, agent: true })}'`,
       );
     } else {

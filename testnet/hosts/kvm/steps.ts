@@ -333,7 +333,7 @@ async function cutPower(lab: Lab): Promise<void> {
     const watched = await watch(lab, [lost]);
     const ofWeb = watched.find(({ guest }) => guest.name === web.name)!;
     await lost.must(
-      `sojourn protect web --on ${heir.name} --every 30s --restart --witness ${witness} --patience 5`,
+      `sojourn protect web --on ${heir.name} --every 30s --failover --witness ${witness} --patience 5`,
     );
     await untilReplicated(web, heir, ofWeb.note);
     const isReady = async (): Promise<boolean> =>
@@ -349,7 +349,7 @@ async function cutPower(lab: Lab): Promise<void> {
     }
     const others = watched.filter((each) => each !== ofWeb);
     await expectBooted(lab, [{ ...ofWeb, host: heir }, ...others], { when: "power-cut", lastEnd: "crash" });
-    await heir.must("sojourn protect web --no-restart");
+    await heir.must("sojourn protect web --no-failover");
     await heir.must(`sojourn revoke ${witness} --yes`);
   });
 }

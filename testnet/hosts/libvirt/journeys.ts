@@ -105,7 +105,7 @@ export async function afterLoss(stage: LibvirtStage, say: Say): Promise<void> {
 export async function byVotes(stage: LibvirtStage, say: Say): Promise<void> {
   const [lost, heir, domain] = [stage.at, stage.other, stage.name];
   const firmware = await stage.firmware();
-  await stage.sojourn(lost, "protect", domain, "--on", heir.name, "--restart", "--witness", WITNESS);
+  await stage.sojourn(lost, "protect", domain, "--on", heir.name, "--failover", "--witness", WITNESS);
   await until("a host would take over", async () => {
     await pause(POLL_EVERY_MS);
     return (await lost.call("show", { domain })).restart?.state === "ready" || undefined;

@@ -31,7 +31,7 @@ const TABLE: readonly Row[] = [
   { step: /^break /, reason: "a transfer that broke off", concerns: "all" },
   { step: /^(tamper|reuse) /, reason: "another program's write", concerns: "its host" },
   { step: /^(rot|spoil) /, reason: "another program's write", concerns: "all" },
-  { step: /^sojourn (resize |set .* --vbd )/, reason: "a resize, or other disks", concerns: "all" },
+  { step: /^sojourn (resize |set .* --disk )/, reason: "a resize, or other disks", concerns: "all" },
   { step: /^(sojourn )?restore (?!.* --as )/, reason: "a restore", concerns: "all" },
   { step: /^sojourn recover .*--adopt/, reason: "an adoption", concerns: "all" },
   {

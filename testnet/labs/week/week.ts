@@ -120,7 +120,7 @@ export class Week {
   }
 
   #drawn(drawing: Drawing): Iterable<Step> {
-    const putsAway = ({ words }: Step): boolean => words.includes("--mute") || words.includes("--put-away");
+    const putsAway = ({ words }: Step): boolean => words.includes("--mute");
     return drawWeek(drawing, {
       model: this.#operator.model,
       // Each host has its own reminders. Putting one of them away is enough for a week.

@@ -11,8 +11,6 @@ import { command, OWNER, optionOf, type Step, step } from "../steps.ts";
 
 const SCHEDULE_OPTIONS = ["--every", "--bandwidth", "--keep", "--quiesce"];
 /** The operator types the flags' former names, and remedies name today's. */
-const FAILOVER_ON = ["--restart", "--failover"];
-const FAILOVER_OFF = ["--no-restart", "--no-failover"];
 
 /** A small image has its tables in its first five clusters. */
 const QCOW2_DATA_START = 5 << 16;
@@ -25,17 +23,17 @@ const protect: Action = {
     const typed = (options: string): Step => command(OWNER, `protect ${name} ${options}`);
     if (schedules.size > 0 && dice.chance(0.2))
       return typed(`--off ${dice.pick([...schedules.keys(), "all"])}`);
-    if (hasFailover && dice.chance(0.1)) return typed("--no-restart");
+    if (hasFailover && dice.chance(0.1)) return typed("--no-failover");
     const on = `--on ${dice.pick(model.others)} --every ${dice.pick(["1h", "1h", "10s"])}`;
     const keep = dice.pick(["", "", "--keep 2", "--keep 3"]);
     return typed(
-      `${on} ${keep} ${dice.chance(0.2) ? "--restart" : dice.chance(0.05) ? "--bandwidth 1KiB" : ""}`,
+      `${on} ${keep} ${dice.chance(0.2) ? "--failover" : dice.chance(0.05) ? "--bandwidth 1KiB" : ""}`,
     );
   },
   isPossible(model, step) {
     const mayVote =
       !model.wasFolderRestored && model.down.size === 0 && model.full.size + model.tampered.size === 0;
-    const isRestart = step.words.some((word) => FAILOVER_ON.includes(word));
+    const isRestart = step.words.includes("--failover");
     return (
       isUsuallyPossible(model, step) &&
       (!isRestart || (mayVote && !model.placement.hasRule && step.words.includes("--on")))
@@ -50,20 +48,19 @@ const protect: Action = {
     if (!(await operator.succeeds(step, { mustWork: isFine && model.isWellOwner(step.host) }))) return;
     if (off === "all") vm.schedules.clear();
     else if (off !== undefined) vm.schedules.delete(off);
-    if (off === "all" || step.words.some((word) => FAILOVER_OFF.includes(word))) vm.hasFailover = false;
-    // Without --on, --restart chooses the host for a replica.
-    if (on === undefined)
-      return step.words.some((word) => FAILOVER_ON.includes(word)) ? adoptSettings(operator) : undefined;
+    if (off === "all" || step.words.includes("--no-failover")) vm.hasFailover = false;
+    // Without --on, --failover chooses the host for a replica.
+    if (on === undefined) return step.words.includes("--failover") ? adoptSettings(operator) : undefined;
     const isThrottled = step.words.includes("--bandwidth");
     model.choices.chose(on);
     const has = (words: readonly string[]): boolean => step.words.some((word) => words.includes(word));
-    const isKept = vm.schedules.has(on) && has([...FAILOVER_ON, ...FAILOVER_OFF]) && !has(SCHEDULE_OPTIONS);
+    const isKept = vm.schedules.has(on) && has(["--failover", "--no-failover"]) && !has(SCHEDULE_OPTIONS);
     const everySeconds = parseDuration(optionOf(step, "--every") ?? "1m")! / 1000;
     if (!isKept) vm.schedules.set(on, { everySeconds, isThrottled });
     model.wasThrottled ||= isThrottled;
     if (!receivers(operator).includes(on)) return;
     await untilPoint(operator, on, 0);
-    if (step.words.some((word) => FAILOVER_ON.includes(word))) await untilReady(operator);
+    if (step.words.includes("--failover")) await untilReady(operator);
   },
 };
 

@@ -110,13 +110,13 @@ const set: Action = {
     const { name, disks, memoryBytes } = model.vm;
     const rename = `--name ${NAMES.find((other) => other !== name)}`;
     const memory = `--memory ${memoryBytes / 2 ** 20 + 1}MiB`;
-    const disk = disks.size < DISKS_MAX ? `--vbd data${disks.size}=512KiB` : memory;
+    const disk = disks.size < DISKS_MAX ? `--disk data${disks.size}=512KiB` : memory;
     return command(OWNER, `set ${name} ${dice.pick(isOff(model) ? [disk, disk, memory, rename] : [rename])}`);
   },
   async run(operator, step) {
     const { model } = operator;
     const { vm } = model;
-    const [name, memory, disk] = ["--name", "--memory", "--vbd"].map((option) => optionOf(step, option));
+    const [name, memory, disk] = ["--name", "--memory", "--disk"].map((option) => optionOf(step, option));
     const [diskName = "", size = ""] = disk?.split("=") ?? [];
     const isAllowed = name === undefined ? isOff(model) && !vm.disks.has(diskName) : name !== vm.name;
     if (!(await operator.succeeds(step, { mustWork: isAllowed && model.isWellOwner(step.host) }))) return;
