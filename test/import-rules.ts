@@ -327,6 +327,23 @@ export function waysAroundGate(
   return ways.map((way) => `${path} uses ${way} without the gate`);
 }
 
+/** Other features ask `journal-queries.ts` about a migration's phase, and `own-copy.ts` about a copy's state. */
+export function rawRecordReads({ path, text }: SourceFile): string[] {
+  if (!/^(?:node|storage)\//.test(path)) return [];
+  const code = codeOf(text);
+  return RECORD_READERS.flatMap(({ read, owners, instead }) =>
+    read.test(code) && !owners.test(path) ? [`${path} reads ${read.exec(code)![0]}: ask ${instead}`] : [],
+  );
+}
+
+const RECORD_READERS = [
+  {
+    read: /\bjournal\s*\.list\b/,
+    owners: /^storage\/metadata\/|\/(?:migration|recovery)\//,
+    instead: "journal-queries.ts",
+  },
+];
+
 /** Files that may call `import()`. Each does so when its process begins, or in a command that is over in a moment. */
 const MAY_IMPORT_LATER: readonly RegExp[] = [
   // They load the command, or the daemon.

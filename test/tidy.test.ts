@@ -26,6 +26,7 @@ import {
   importsOfStrangers,
   lateLoads,
   namedAdapters,
+  rawRecordReads,
   UNGATED,
   waysAroundGate,
 } from "./import-rules.ts";
@@ -151,6 +152,13 @@ describe("imports between files", () => {
         .flat()
         .filter((name) => !needing.includes(`node/${name}.ts `)),
     ).toEqual([]);
+  });
+
+  it("each record has one reader that draws conclusions from it", () => {
+    const text = "await metadata.journal.list();";
+    expect(rawRecordReads({ path: "node/data/backup/a.ts", text })).toHaveLength(1);
+    expect(rawRecordReads({ path: "node/data/migration/a.ts", text })).toEqual([]);
+    expect(breaches(rawRecordReads)).toEqual([]);
   });
 
   it("the daemon gets no new synchronous file calls", () => {

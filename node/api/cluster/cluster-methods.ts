@@ -1,6 +1,6 @@
 /** The control API's methods for the cluster itself, such as inviting and revoking hosts. */
 
-import { postCopies } from "../../../storage/metadata/post-copies.ts";
+import { postCopies } from "../../../storage/metadata/journal-queries.ts";
 import type { Api, ApiHandlers, InvitationRow } from "../../contract/api.ts";
 import { callerName } from "../../contract/caller-name.ts";
 import type { Cluster } from "../../control/cluster/cluster.ts";

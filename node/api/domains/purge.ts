@@ -7,8 +7,8 @@
 import { toType } from "../../../protocol/command-text.ts";
 import { isOffState } from "../../../protocol/travelling-state.ts";
 import { presentAmong } from "../../../storage/files/hanging-disks.ts";
+import { arrivals, postCopyOf } from "../../../storage/metadata/journal-queries.ts";
 import type { Metadata } from "../../../storage/metadata/metadata.ts";
-import { arrivals, postCopyOf } from "../../../storage/metadata/post-copies.ts";
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
 import type { Api, Purged, Released } from "../../contract/api.ts";
 import type { Failover } from "../../control/failover/failover.ts";

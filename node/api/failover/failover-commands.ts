@@ -4,6 +4,7 @@ import { toType } from "../../../protocol/command-text.ts";
 import { majorityOf } from "../../../protocol/failover/claim.ts";
 import { labelObstacle } from "../../../protocol/labels.ts";
 import { isOffState } from "../../../protocol/travelling-state.ts";
+import { migrationsWhere } from "../../../storage/metadata/journal-queries.ts";
 import type { RecoverReport } from "../../contract/api.ts";
 import { NodeError } from "../../errors/errors.ts";
 import type { ApiDeps } from "../deps.ts";
@@ -64,9 +65,8 @@ export async function refuseLeaving({ failover, metadata, self }: ApiDeps): Prom
     });
   }
   const domains: string[] = [];
-  for (const { role, domain, record } of await metadata.journal.list())
-    if (role === "source" && record.phase === "handed-over")
-      domains.push((await metadata.domains.get(domain))?.name ?? domain);
+  for (const { domain } of await migrationsWhere(metadata, "isHandedOver"))
+    domains.push((await metadata.domains.get(domain))?.name ?? domain);
   if (domains.length > 0) throw new NodeError("DAEMON_NEEDED", { domains, isHandedOver: true });
 }
 

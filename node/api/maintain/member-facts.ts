@@ -1,5 +1,6 @@
 /** Looks at this host, for the objections to its own maintenance and to that of other hosts. */
 
+import { migrationsWhere } from "../../../storage/metadata/journal-queries.ts";
 import type { Objection } from "../../contract/api.ts";
 import { dependingOn } from "../../contract/network-dependence.ts";
 import type { ApiDeps } from "../deps.ts";
@@ -75,9 +76,7 @@ async function foreignGuests({ maintain, metadata }: ApiDeps, running: readonly 
 /** Returns the work that needs this host to stay up. After a handover, post-copy still needs the source. */
 export async function unfinishedWork(deps: ApiDeps): Promise<Objection[]> {
   const { restored, read } = await deps.data().status.transfers();
-  const moving = (await deps.metadata.journal.list())
-    .filter(({ record }) => record.phase !== "aborted")
-    .map(({ domain }) => domain);
+  const moving = (await migrationsWhere(deps.metadata, "needsHost")).map(({ domain }) => domain);
   const objections: Objection[] = [];
   for (const [work, ids] of [
     ["a migration", moving],

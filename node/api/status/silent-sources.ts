@@ -1,6 +1,6 @@
 /** Reports the VMs of this host that wait in post-copy for a source which is silent, or is cut off by a revocation. */
 
-import { postCopies } from "../../../storage/metadata/post-copies.ts";
+import { postCopies } from "../../../storage/metadata/journal-queries.ts";
 import type { MemberRow, Want } from "../../contract/api.ts";
 import { lostSourceHint, lostSourceText } from "../../errors/lost-source.ts";
 import type { ApiDeps } from "../deps.ts";

@@ -3,6 +3,7 @@
  * over (adopted). If a user of this host has requested the move, the log already has a line about it.
  */
 
+import { migrationsWhere } from "../../../storage/metadata/journal-queries.ts";
 import type { Metadata } from "../../../storage/metadata/metadata.ts";
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
 import type { AuditEntry } from "../../contract/api.ts";
@@ -57,8 +58,7 @@ export class DomainMoves {
     const { metadata, audit } = this.#deps;
     const missing = new Map<string, Arrival>();
     const idOf = new Map<string, string>();
-    for (const { role, domain, record } of await metadata.journal.list()) {
-      if (role !== "destination" || (record.phase !== "owner" && record.phase !== "synchronised")) continue;
+    for (const { domain, record } of await migrationsWhere(metadata, "hasArrived")) {
       const generation = record.generation + 1;
       if (this.#owned.get(domain) !== generation) continue;
       const replica = await metadata.replicas.get(domain, record.source);

@@ -2,6 +2,7 @@
 
 import type { Facts } from "../../../protocol/failover/state.ts";
 import { COPIES_MAX } from "../../../storage/metadata/guard-repository.ts";
+import { peersOf } from "../../../storage/metadata/journal-queries.ts";
 import type { DomainRecord, ReplicationRecord } from "../../../storage/metadata/records.ts";
 import type { FailoverDeps } from "./failover-deps.ts";
 
@@ -31,22 +32,14 @@ export async function readFacts(
   domain: string,
 ): Promise<JournalFacts> {
   // Read the migrations first: if one ends between the two reads, the VM's record already shows its result.
-  const entries = (await metadata.journal.list()).filter((entry) => entry.domain === domain);
+  const { leavingFor, sources } = await peersOf(metadata, domain);
   const record = await metadata.domains.get(domain);
   const replications = record?.owner === self ? await metadata.replications.list(domain) : [];
-  const [leavingFor] = entries.flatMap(({ role, record: entry }) =>
-    role === "source" && (entry.phase === "begun" || entry.phase === "handed-over")
-      ? [entry.destination]
-      : [],
-  );
-  // The source of an unfinished migration to this host counts as a copy: it has the newest complete disks.
-  const sources = entries.flatMap(({ role, record: entry }) =>
-    role === "destination" && entry.phase === "owner" ? [entry.source] : [],
-  );
   const { schedules = [] } = (replications.length > 1 ? await metadata.terms.get(domain) : undefined) ?? {};
   const archives = schedules.filter(({ keep = 1 }) => keep > 1).map(({ host }) => host);
   const drawbackOf = (host: string): number =>
     replications.length > 1 ? labels.drawbackOf(domain, host) : 0;
+  // The source of an unfinished migration to this host counts as a copy: it has the newest complete disks.
   const copies = [...new Set([...sources, ...bestFirst(replications, archives, drawbackOf)])].filter(
     (host) => host !== self,
   );

@@ -3,6 +3,7 @@
 import { messageOf } from "../../../protocol/errors.ts";
 import { type Claim, timesOf } from "../../../protocol/failover/claim.ts";
 import { adoptionOf } from "../../../protocol/recovery.ts";
+import { hasMigration } from "../../../storage/metadata/journal-queries.ts";
 import type { FailoverCandidate } from "../../ipc/lease-side.ts";
 import { formatSize } from "../../system/sizes.ts";
 import { type Copy, compareCopies, datedCopy, isPassedOver } from "../recovery/copies.ts";
@@ -105,9 +106,8 @@ export class OwnCopies {
 
   /** Answers while the owner is up. Rejects while the VM migrates to this host, which changes the answer at each step. */
   async promise(domain: string, claim: Claim): Promise<TakeoverPromise> {
-    for (const { domain: id, role, record } of await this.#deps.metadata.journal.list())
-      if (id === domain && role === "destination" && record.phase !== "aborted")
-        throw new Error("the VM is migrating to this host");
+    if (await hasMigration(this.#deps.metadata, "comesHere", domain))
+      throw new Error("the VM is migrating to this host");
     return this.#ownPart(domain, claim);
   }
 

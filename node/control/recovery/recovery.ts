@@ -18,7 +18,7 @@ import {
   type Testimony,
 } from "../../../protocol/recovery.ts";
 import type { Generation } from "../../../protocol/units.ts";
-import { postCopyOf } from "../../../storage/metadata/post-copies.ts";
+import { postCopyOf } from "../../../storage/metadata/journal-queries.ts";
 import type { CustodyReport, RecoverReport } from "../../contract/api.ts";
 import { ApiError } from "../../errors/control-errors.ts";
 import { NodeError } from "../../errors/errors.ts";

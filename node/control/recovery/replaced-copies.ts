@@ -4,7 +4,7 @@
  */
 
 import { messageOf } from "../../../protocol/errors.ts";
-import { arrivals } from "../../../storage/metadata/post-copies.ts";
+import { arrivals } from "../../../storage/metadata/journal-queries.ts";
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
 import { Turns } from "../../../storage/turns.ts";
 import type { RecoveryDeps } from "./recovery-deps.ts";

@@ -11,6 +11,7 @@ import { messageOf } from "../../../protocol/errors.ts";
 import { BLOCK_SIZE_BYTES, blockCountOf } from "../../../protocol/units.ts";
 import type { BlockStore } from "../../../storage/blocks/block-store.ts";
 import { ReadOnlyStore } from "../../../storage/blocks/read-only-store.ts";
+import { hasMigration } from "../../../storage/metadata/journal-queries.ts";
 import type { Metadata } from "../../../storage/metadata/metadata.ts";
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
 import { ExportRegistry } from "../../../storage/nbd/export-registry.ts";
@@ -159,8 +160,7 @@ export class Backups implements BackupSide {
       throw new NodeError("BACKUP_REFUSED", { domain: domain.name, host, reason, remedy });
     };
     // Refuse a VM that has just arrived, too: its files lack blocks until the migration is over.
-    const entries = await metadata.journal.list();
-    const isArriving = entries.some((each) => each.domain === id && each.record.phase === "owner");
+    const isArriving = await hasMigration(metadata, "holdsOwnDisks", id);
     if (domains.jobs.isMoving(id) || isArriving)
       refuse("the VM is being migrated", "try again when the migration is over");
     const { setAside = [] } = point === undefined ? {} : await this.#deps.points.held(id);

@@ -1,6 +1,7 @@
 /** Finds out which doubts still concern this host's disks of a VM, by reading their blocks (CHECKS.md §24.9). */
 
 import type { BlockIndex } from "../../../protocol/units.ts";
+import { hasMigration } from "../../../storage/metadata/journal-queries.ts";
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
 import { SUM_UNKNOWN } from "../../../storage/sums/block-sum.ts";
 import type { Finding } from "../../contract/schemas/checks.ts";
@@ -63,10 +64,7 @@ async function presentSums(
   doubts: readonly Doubt[],
 ): Promise<Map<string, Map<BlockIndex, number>> | undefined> {
   const isMoving = async (): Promise<boolean> =>
-    domains.jobs.isMoving(record.id) ||
-    (await metadata.journal.list()).some(
-      (each) => each.domain === record.id && each.record.phase === "owner",
-    );
+    domains.jobs.isMoving(record.id) || (await hasMigration(metadata, "holdsOwnDisks", record.id));
   if (await isMoving()) return undefined;
   const found = new Map<string, Map<BlockIndex, number>>();
   for (const file of await domains.vbds.filesOf(record)) {

@@ -15,6 +15,7 @@ import { withQcow2Names } from "../../../protocol/qcow2-names.ts";
 import { NOBODY } from "../../../protocol/recovery.ts";
 import { withFirstNames } from "../../../protocol/renamed-disks.ts";
 import { isOffState } from "../../../protocol/travelling-state.ts";
+import { migrationsWhere } from "../../../storage/metadata/journal-queries.ts";
 import type { Commit } from "../../../storage/metadata/migration-journal.ts";
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
 import { makeDomainFolder } from "../../config/host-paths.ts";
@@ -147,11 +148,7 @@ export class HostDomains {
   async openOwned(): Promise<void> {
     const { metadata, self } = this.#deps;
     await settleLiveImports({ ...this.#deps, vbds: this.vbds });
-    const incoming = new Set(
-      (await metadata.journal.list()).flatMap(({ role, domain, record }) =>
-        role === "destination" && record.phase === "owner" ? [domain] : [],
-      ),
-    );
+    const incoming = new Set((await migrationsWhere(metadata, "holdsOwnDisks")).map(({ domain }) => domain));
     for (const record of await metadata.domains.list()) {
       if (record.owner === self && !incoming.has(record.id)) await this.startUp.begin(record);
       else if (record.owner === NOBODY) await this.startUp.keepAway(record);

@@ -2,6 +2,7 @@
 
 import { setTimeout as pause } from "node:timers/promises";
 import { hasHome } from "../../../storage/files/disk-threads.ts";
+import { migrationsWhere } from "../../../storage/metadata/journal-queries.ts";
 import { type KeyedLock, untilAborted } from "../../../storage/turns.ts";
 import { NodeError } from "../../errors/errors.ts";
 import type { DataDeps } from "../deps.ts";
@@ -125,10 +126,7 @@ export class Jobs {
   async refuseUnsettled({ id, name = id }: Subject, patienceMs = SETTLING_MS): Promise<void> {
     const waitsFor = await this.forgetEnded(id);
     for (const endMs = performance.now() + patienceMs; ; await pause(SETTLING_POLL_MS)) {
-      const entry = (await this.#deps.metadata.journal.list()).find(
-        ({ domain, role, record }) =>
-          domain === id && !(role === "destination" && record.phase === "aborted"),
-      );
+      const [entry] = await migrationsWhere(this.#deps.metadata, "isUnsettled", id);
       if (entry === undefined) return;
       this.refuseMoving({ id, name });
       const facts = { domain: name, migration: entry.record.migration, ...(waitsFor && { waitsFor }) };

@@ -19,6 +19,7 @@ import { StorageError } from "../../../storage/errors.ts";
 import { isPresent } from "../../../storage/files/missing.ts";
 import type { WritableFile } from "../../../storage/files/writable-file.ts";
 import type { OpenUndoLogs } from "../../../storage/logs/open-undo-logs.ts";
+import { hasMigration } from "../../../storage/metadata/journal-queries.ts";
 import type { Commit } from "../../../storage/metadata/migration-journal.ts";
 import type { HeldState, KeptPointsRecord, OlderState } from "../../../storage/metadata/point-records.ts";
 import { presentPoint } from "../../../storage/metadata/point-repository.ts";
@@ -253,7 +254,8 @@ export class KeptPoints {
     if (record?.arriving === undefined) return record?.whole;
     const { whole } = record;
     const known = await metadata.domains.get(domain);
-    if (whole === undefined || known === undefined || (await this.#isPromised(domain))) return undefined;
+    if (whole === undefined || known === undefined) return undefined;
+    if (await hasMigration(metadata, "isPromised", domain)) return undefined;
     await restoreFormerCopies(this.#deps, domain);
     const vbds = withFormats(known, await domains.vbds.vbdsOf(known));
     await domains.vbds.gate.refuseUnmounted(vbds);
@@ -303,12 +305,6 @@ export class KeptPoints {
       await sums.close();
     }
     log.info("a replica went back to its last whole state", { domain, whole });
-  }
-
-  /** Whether a migration has promised to run the VM on the blocks that it has written to the replica. */
-  async #isPromised(domain: string): Promise<boolean> {
-    const entries = await this.#deps.metadata.journal.list();
-    return entries.some((entry) => entry.domain === domain && entry.record.phase === "prepared");
   }
 
   /**

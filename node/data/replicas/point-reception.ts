@@ -19,6 +19,7 @@ import {
 } from "../../../protocol/points/messages.ts";
 import { digestsOf } from "../../../storage/blocks/range-digests.ts";
 import type { WritableFile } from "../../../storage/files/writable-file.ts";
+import { hasMigration } from "../../../storage/metadata/journal-queries.ts";
 import type { HeldState, KeptPointsRecord } from "../../../storage/metadata/point-records.ts";
 import { presentPoint } from "../../../storage/metadata/point-repository.ts";
 import type { DomainRecord, PointRecord, VbdRecord } from "../../../storage/metadata/records.ts";
@@ -84,9 +85,6 @@ export type ReceptionDeps = CopiesDeps &
 type Begin = Extract<PointSenderMessage, { type: "begin" }>;
 
 type OwnBlocks = Extract<PointKeeperMessage, { type: "own-blocks" }>;
-
-/** Phases in a migration's journal after which the VM's owner does not change any more. */
-const SETTLED: ReadonlySet<string> = new Set(["aborted", "completed", "synchronised"]);
 
 export class PointReception {
   /** Set by `open`: the blocks in which the replica may differ from a point, if they are known. */
@@ -334,8 +332,7 @@ export class PointReception {
   /** Throws PEER_REFUSED while a migration in the journal may still change the VM's owner. */
   async #refuseUnsettled({ id }: DomainDescription): Promise<void> {
     const { metadata, hostName: host } = this.#deps;
-    const entries = (await metadata.journal.list()).filter(({ domain }) => domain === id);
-    if (entries.every(({ record: { phase } }) => SETTLED.has(phase))) return;
+    if (!(await hasMigration(metadata, "mayChangeOwner", id))) return;
     throw new NodeError("PEER_REFUSED", { host, reason: "a migration of the VM is still in progress there" });
   }
 

@@ -8,6 +8,7 @@ import { randomUUID } from "node:crypto";
 import { statSync } from "node:fs";
 import type { BlockBitmap } from "../../../protocol/block-bitmap.ts";
 import { OWN_END_KEPT_MS } from "../../../protocol/points/kept.ts";
+import { hasMigration } from "../../../storage/metadata/journal-queries.ts";
 import type { Commit } from "../../../storage/metadata/migration-journal.ts";
 import type { KeptPointsRecord } from "../../../storage/metadata/point-records.ts";
 import type { DomainRecord, PointName } from "../../../storage/metadata/records.ts";
@@ -34,10 +35,8 @@ export async function ownEndOf(
   const { id, generation } = known;
   const replications = await metadata.replications.list(id);
   if (known.owner !== self || replications.every(({ everyMs }) => everyMs === undefined)) return undefined;
-  const entries = (await metadata.journal.list()).filter(({ domain }) => domain === id);
   // Keep nothing if a migration to this host is unfinished: blocks may be missing.
-  if (entries.some(({ role, record }) => role === "destination" && record.phase === "owner"))
-    return undefined;
+  if (await hasMigration(metadata, "holdsOwnDisks", id)) return undefined;
 
   // After a reboot, a path may lead to other data, which the new owner's points must not overwrite.
   for (const vbd of await deps.domains.vbds.vbdsOf(known)) await deps.domains.vbds.gate.refuseForeign(vbd);

@@ -11,7 +11,7 @@ import { qcow2Names } from "../../../protocol/qcow2-names.ts";
 import { isOffState } from "../../../protocol/travelling-state.ts";
 import { unsavedDisks, unsavedWarning, withUnsavedDisks } from "../../../protocol/unsaved-disks.ts";
 import { sizeOfPath } from "../../../storage/files/path-size.ts";
-import { arrivals } from "../../../storage/metadata/post-copies.ts";
+import { arrivals } from "../../../storage/metadata/journal-queries.ts";
 import type { DomainRecord, VbdRecord } from "../../../storage/metadata/records.ts";
 import { NodeError } from "../../errors/errors.ts";
 import type { RestoredState, RestorePlan, RestoreTarget } from "../../ipc/restore-side.ts";

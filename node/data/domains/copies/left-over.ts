@@ -8,6 +8,7 @@ import { existsSync } from "node:fs";
 import { rm } from "node:fs/promises";
 import { dirname } from "node:path";
 import { occupiedBytes } from "../../../../storage/files/path-size.ts";
+import { migrationsWhere } from "../../../../storage/metadata/journal-queries.ts";
 import type { Metadata } from "../../../../storage/metadata/metadata.ts";
 import type { DomainRecord, KeptCopy, VbdRecord } from "../../../../storage/metadata/records.ts";
 import type { LeftOver } from "../../../ipc/data-side.ts";
@@ -117,9 +118,6 @@ async function removeFormerVbds(deps: LeftOverDeps, record: DomainRecord): Promi
 
 /** The VMs that are migrating to this host. */
 async function arrivingDomains(metadata: Metadata): Promise<Set<string>> {
-  const entries = await metadata.journal.list();
-  const arriving = entries.filter(({ role, record: { phase } }) => {
-    return role === "destination" && phase !== "aborted" && phase !== "synchronised";
-  });
+  const arriving = await migrationsWhere(metadata, "writesHere");
   return new Set(arriving.map(({ domain }) => domain));
 }

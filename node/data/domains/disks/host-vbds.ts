@@ -18,7 +18,7 @@ import { type HeldFile, usedPath } from "../../../../storage/files/held-file.ts"
 import { isMissing, isPresent } from "../../../../storage/files/missing.ts";
 import { DirtyLog } from "../../../../storage/logs/dirty-log.ts";
 import { OpenUndoLogs } from "../../../../storage/logs/open-undo-logs.ts";
-import { postCopyOf } from "../../../../storage/metadata/post-copies.ts";
+import { postCopyOf } from "../../../../storage/metadata/journal-queries.ts";
 import type { DomainRecord, VbdRecord } from "../../../../storage/metadata/records.ts";
 import type { ExportRegistry } from "../../../../storage/nbd/export-registry.ts";
 import { makeDomainFolder } from "../../../config/host-paths.ts";

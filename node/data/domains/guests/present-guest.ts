@@ -4,7 +4,7 @@
  */
 
 import { isOffState } from "../../../../protocol/travelling-state.ts";
-import type { Metadata } from "../../../../storage/metadata/metadata.ts";
+import { hasMigration } from "../../../../storage/metadata/journal-queries.ts";
 import type { DomainRecord } from "../../../../storage/metadata/records.ts";
 import { type Hypervisor, hasEnded } from "../../../hypervisors/hypervisor.ts";
 import type { HostVbds } from "../disks/host-vbds.ts";
@@ -31,7 +31,7 @@ export async function fitToGuest(
   const { vbds } = domains;
   const { id } = known;
   if (domains.jobs.isMoving(id)) return known;
-  if (isInLine(domains, known) || (await lacksBlocks(deps.metadata, id)))
+  if (isInLine(domains, known) || (await hasMigration(deps.metadata, "holdsOwnDisks", id)))
     return fitRecord(domains, deps, known, options);
   const hypervisor = domains.hypervisor(known.hypervisor);
   const status = await hypervisor.status(id);
@@ -70,9 +70,4 @@ function isOfOtherGuest(vbds: HostVbds, { id, state }: DomainRecord): boolean {
   if (files === undefined) return false;
   const isNative = vbds.attachment(id)?.isNative === true;
   return isOffState(state) || files.isOutdated || (isNative && !files.keepsDisplaced);
-}
-
-/** True for a VM that has arrived by a migration that is not finished. The migration opens its disks. */
-async function lacksBlocks({ journal }: Metadata, id: string): Promise<boolean> {
-  return (await journal.list()).some(({ domain, record }) => domain === id && record.phase === "owner");
 }
