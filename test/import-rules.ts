@@ -342,6 +342,11 @@ const RECORD_READERS = [
     owners: /^storage\/metadata\/|\/(?:migration|recovery)\//,
     instead: "journal-queries.ts",
   },
+  {
+    read: /\barriving[?!]?\.left\b|\bdirtySince\b/,
+    owners: /^storage\/metadata\/(?:records|own-copy)\.ts$|^node\/data\/replicas\//,
+    instead: "own-copy.ts",
+  },
 ];
 
 /** Files that may call `import()`. Each does so when its process begins, or in a command that is over in a moment. */

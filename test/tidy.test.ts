@@ -158,6 +158,7 @@ describe("imports between files", () => {
     const text = "await metadata.journal.list();";
     expect(rawRecordReads({ path: "node/data/backup/a.ts", text })).toHaveLength(1);
     expect(rawRecordReads({ path: "node/data/migration/a.ts", text })).toEqual([]);
+    expect(rawRecordReads({ path: "node/data/check/a.ts", text: "point.arriving?.left;" })).toHaveLength(1);
     expect(breaches(rawRecordReads)).toEqual([]);
   });
 

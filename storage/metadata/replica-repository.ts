@@ -30,8 +30,3 @@ export class ReplicaRepository extends Repository<ReplicaRecord> {
     await this.store.write([this.records.remove(domain, host)], durability);
   }
 }
-
-/** Whether a guest may boot from this host's copy: it is the end of a generation, and no newer block is mixed in. */
-export function isBootable(label: ReplicaRecord | undefined): label is ReplicaRecord {
-  return label?.state === "whole" && label.generation > 0 && label.dirtySince === undefined;
-}

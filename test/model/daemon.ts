@@ -247,8 +247,8 @@ export function persistDestination(
   record: Parameters<typeof destinationCommit>[1],
 ): void {
   const { domain, replicas } = host.journal;
-  const replicaGeneration = replicas.find((replica) => replica.host === host.name)?.generation ?? 0;
-  const before = { createdAt: domain?.createdAt, replicaGeneration };
+  const label = replicas.find((replica) => replica.host === host.name);
+  const before = { createdAt: domain?.createdAt, label };
   const facts = { self: host.name, nowMs: 0, before, prepared: machine.prepared };
   commit(host, destinationCommit(DOMAIN_ID, record, facts));
 }

@@ -3,7 +3,12 @@
 import { randomUUID } from "node:crypto";
 import type { BlockStore } from "../../../storage/blocks/block-store.ts";
 import { lastChangeOf } from "../../../storage/files/file-identity.ts";
-import { presentPoint } from "../../../storage/metadata/point-repository.ts";
+import {
+  mayHaveLostPower,
+  ownCopy,
+  withIdentity,
+  withoutIdentity,
+} from "../../../storage/metadata/own-copy.ts";
 import type { DomainRecord, PointRecord, VbdRecord } from "../../../storage/metadata/records.ts";
 import { untilAborted } from "../../../storage/turns.ts";
 import type { DataDeps } from "../deps.ts";
@@ -106,12 +111,7 @@ export class ReplicaEdits {
       isCertain: isCertain || isComparedByState,
     });
     const next = point && { ...point, ...(!isCertain && { state: randomUUID() }) };
-    if (next?.arriving?.left === undefined)
-      await metadata.journal.commit({ vbds: [{ ...vbd, identity }], ...(next && { point: next }) });
-    else {
-      const arriving = { ...next.arriving, left: next.arriving.left.with(this.#index, identity) };
-      await metadata.journal.commit({ point: { ...next, arriving } });
-    }
+    await metadata.journal.commit(withIdentity(next, { vbd, index: this.#index }, identity));
   }
 
   /** Runs `work` while no recovery point is arriving. The abort signal cancels only the wait, not `work`. */
@@ -133,14 +133,11 @@ export class ReplicaEdits {
   }
 
   async #records(): Promise<Records> {
-    const { metadata, self, domains } = this.#deps;
-    const vbd = (await domains.vbds.vbdsOf(this.#domain))[this.#index]!;
-    const point = await presentPoint(metadata, { domain: this.#domain.id, self });
-    if (point?.arriving === undefined) return { vbd, closed: vbd, point };
-    const { identity: _outdated, ...file } = vbd;
-    // After a reboot the identity says nothing, because a loss of power changes the file's times.
-    const identity =
-      point.arriving.bootId === domains.vbds.bootId ? point.arriving.left?.[this.#index] : undefined;
-    return { vbd, closed: { ...file, ...(identity && { identity }) }, point };
+    const copy = await ownCopy(this.#deps, this.#domain.id);
+    const { name } = this.#domain.vbds[this.#index]!;
+    const disk = copy.disks.find(({ vbd }) => vbd.name === name);
+    if (disk === undefined) throw new Error("the replica's files were replaced meanwhile");
+    const isStale = mayHaveLostPower(copy, this.#deps.domains.vbds.bootId);
+    return { vbd: disk.vbd, closed: isStale ? withoutIdentity(disk.vbd) : disk.closed, point: copy.point };
   }
 }

@@ -22,6 +22,7 @@ import { refuseOtherFile, withFormats } from "../domains/disks/qcow2-vbds.ts";
 import { closeGeneration, readGenerationLog, storedEntries } from "../domains/disks/stored-log.ts";
 import { changeOf, identified, isUnwritten } from "../domains/disks/vbd-identity.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
+import { runningLabel } from "../replicas/copy-labels.ts";
 
 export type OwnershipDeps = DataDeps<"self" | "metadata" | "paths" | "clock" | "changed"> & {
   domains: HostDomains;
@@ -69,15 +70,12 @@ export async function own(
   if (!isFrozen && diskLayersOf(next).length > 0) await domains.layers.place(withoutFileLayers(next), files);
   await domains.vbds.startGeneration(next, files);
   const entries = log === "unknown" ? [] : await unwritten(deps, next);
-  const reason = "the VM runs on this copy";
   const sums = await domains.vbds.sums.editCopy(id);
   await metadata.journal.commit({
     sums: await sums.live(generation).finally(() => sums.close()),
     ...(journalRemoved === undefined ? {} : { journalRemoved }),
     domain: next,
-    replicas: [
-      { domain: id, host: self, generation: 0, updatedAt: clock.wallMs(), state: "unknown", reason },
-    ],
+    replicas: [runningLabel({ domain: id, host: self, updatedAt: clock.wallMs() })],
     log: { domain: id, entries },
     history,
     ...(terms && { terms }),

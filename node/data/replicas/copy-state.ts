@@ -9,17 +9,10 @@ import { isSameState, nameOfState } from "../../../protocol/points/kept.ts";
 import { nameOfPoint, stateAt } from "../../../protocol/points/messages.ts";
 import type { HeldFile } from "../../../storage/files/held-file.ts";
 import { isMissing, isPresent } from "../../../storage/files/missing.ts";
-import type { Metadata } from "../../../storage/metadata/metadata.ts";
 import type { Commit } from "../../../storage/metadata/migration-journal.ts";
+import { isBootable, type OwnCopy, ownCopy } from "../../../storage/metadata/own-copy.ts";
 import type { KeptPointsRecord } from "../../../storage/metadata/point-records.ts";
-import { presentPoint } from "../../../storage/metadata/point-repository.ts";
-import type {
-  DomainRecord,
-  PointRecord,
-  ReplicaRecord,
-  VbdRecord,
-} from "../../../storage/metadata/records.ts";
-import { isBootable } from "../../../storage/metadata/replica-repository.ts";
+import type { PointRecord, ReplicaRecord, VbdRecord } from "../../../storage/metadata/records.ts";
 import type { DataDeps } from "../deps.ts";
 import { changeOf } from "../domains/disks/vbd-identity.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
@@ -29,7 +22,6 @@ export type CopyStateDeps = DataDeps<"self" | "metadata" | "paths" | "clock" | "
 };
 
 type Vbds = Pick<DomainDescription, "id" | "vbds">;
-type Left = NonNullable<NonNullable<PointRecord["arriving"]>["left"]>;
 export type WholeState = NonNullable<PointRecord["whole"]>;
 
 /**
@@ -82,12 +74,9 @@ export async function heldStates(
   { metadata, self, paths }: Pick<CopyStateDeps, "metadata" | "self" | "paths">,
   domain: string,
 ): Promise<KeptPointsRecord | undefined> {
-  const known = await metadata.domains.get(domain);
+  const { known, label, point: record } = await ownCopy({ metadata, self }, domain);
   if (known === undefined || known.owner === self) return undefined;
-  const label = await metadata.replicas.get(domain, self);
-  const isReplica = isBootable(label);
-  const record = await presentPoint(metadata, { domain, self });
-  const whole: WholeState | undefined = record?.whole ?? (isReplica ? wholeOf(label) : undefined);
+  const whole: WholeState | undefined = record?.whole ?? (isBootable(label) ? wholeOf(label) : undefined);
   if (whole === undefined) return undefined;
   const kept = record && (await metadata.keptPoints.get(domain));
   if (kept === undefined || !isSameState(kept.newest, whole))
@@ -99,23 +88,15 @@ export async function heldStates(
   return lost < 0 ? kept : { ...kept, older: kept.older.slice(0, lost) };
 }
 
-/**
- * Whether the replica's files exist, and are unchanged since this host closed them. `left`: the identities to compare
- * with, instead of those in the disks' records; "unknown" only checks that the files exist.
- */
-export async function isUntouched(
-  metadata: Pick<Metadata, "vbds">,
-  { id, vbds }: DomainRecord,
-  left?: Left | "unknown",
-): Promise<boolean> {
-  const files = await metadata.vbds.list(id);
-  for (const [index, { name }] of vbds.entries()) {
-    const file = files.find((vbd) => vbd.name === name);
-    if (file === undefined || !isPresent(file.path)) return false;
-    if (left === "unknown") continue;
-    const identity = left === undefined ? file.identity : left[index];
-    if ((await changeOf({ ...file, ...(identity && { identity }) })) !== undefined) return false;
-  }
+/** Whether each disk of the copy has a record and a file. */
+export function hasAllFiles({ known, disks }: OwnCopy): boolean {
+  return disks.length === known?.vbds.length && disks.every(({ vbd }) => isPresent(vbd.path));
+}
+
+/** Whether the copy's files exist, and are unchanged since this host closed them. */
+export async function isUntouched(copy: OwnCopy): Promise<boolean> {
+  if (!hasAllFiles(copy)) return false;
+  for (const { closed } of copy.disks) if ((await changeOf(closed)) !== undefined) return false;
   return true;
 }
 
@@ -151,14 +132,10 @@ export async function exactState(
   { metadata, self }: Pick<CopyStateDeps, "metadata" | "self">,
   domain: string,
 ): Promise<WholeState | undefined> {
-  const [record, known] = [
-    await presentPoint(metadata, { domain, self }),
-    await metadata.domains.get(domain),
-  ];
-  if (record === undefined || known === undefined) return undefined;
+  const copy = await ownCopy({ metadata, self }, domain);
+  const record = copy.point;
   // If the daemon was killed while a point arrived, the files have no recorded identity to compare with.
-  if (record.arriving !== undefined && record.arriving.left === undefined) return undefined;
-  if (!(await isUntouched(metadata, known, record.arriving?.left))) return undefined;
+  if (record === undefined || copy.state === "killed" || !(await isUntouched(copy))) return undefined;
   return namedPoint(record) !== undefined || isAtEnd(record) ? record.whole : undefined;
 }
 

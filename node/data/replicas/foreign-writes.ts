@@ -2,8 +2,8 @@
 
 import { nameOfState } from "../../../protocol/points/kept.ts";
 import { isPresent } from "../../../storage/files/missing.ts";
+import { mayHaveLostPower, ownCopy } from "../../../storage/metadata/own-copy.ts";
 import type { HeldState } from "../../../storage/metadata/point-records.ts";
-import { presentPoint } from "../../../storage/metadata/point-repository.ts";
 import type { VbdRecord } from "../../../storage/metadata/records.ts";
 import { scan } from "../../../storage/sums/scan.ts";
 import { NodeError } from "../../errors/errors.ts";
@@ -38,26 +38,22 @@ export async function foreignWriteOf(deps: Deps, domain: string): Promise<Foreig
   }
 }
 
-async function changedFile(
-  { metadata, self, domains }: Deps,
-  domain: string,
-): Promise<ForeignWrite | undefined> {
-  const known = await metadata.domains.get(domain);
-  const { arriving } = (await presentPoint(metadata, { domain, self })) ?? {};
-  const isKnowable = arriving === undefined || (arriving.left && arriving.bootId === domains.vbds.bootId);
-  if (known === undefined || !isKnowable) return undefined;
+async function changedFile(deps: Deps, domain: string): Promise<ForeignWrite | undefined> {
+  const { domains } = deps;
+  const copy = await ownCopy(deps, domain);
+  const isUnclosed = copy.point !== undefined && copy.state === "killed";
+  if (isUnclosed || mayHaveLostPower(copy, domains.vbds.bootId)) return undefined;
   let found: ForeignWrite | undefined;
-  for (const [index, vbd] of (await domains.vbds.vbdsOf(known)).entries()) {
+  for (const { vbd, closed } of copy.disks) {
     const { path } = vbd;
     if (!isPresent(path)) return { path, isWritten: true };
     const { foreign, isAlike } = await domains.vbds.gate.examine(vbd);
     if (foreign !== undefined && !isAlike) return { path, isWritten: true };
-    const identity = arriving === undefined ? vbd.identity : arriving.left?.[index];
-    if (identity === undefined || (await seemsUnchanged({ ...vbd, identity }))) continue;
+    if (closed.identity === undefined || (await seemsUnchanged(closed))) continue;
     // Leave damage to the sums, which name its blocks. A changed state would lose its sums, and be read unchecked.
     const sums = (await domains.vbds.sums.summary(domain)).find(({ name }) => name === vbd.name);
-    if (sums?.unknownBlocks === 0 && (await isUnwritten({ ...vbd, identity }))) continue;
-    if (await wasWritten({ ...vbd, identity })) return { path, isWritten: true };
+    if (sums?.unknownBlocks === 0 && (await isUnwritten(closed))) continue;
+    if (await wasWritten(closed)) return { path, isWritten: true };
     found ??= { path, isWritten: false };
   }
   return found;
@@ -69,13 +65,10 @@ async function changedFile(
  * and `cp` look the same.
  */
 export async function contentsOf(deps: Deps, domain: string): Promise<"same" | "doubtful" | "written"> {
-  const { metadata, self, domains } = deps;
-  const { arriving } = (await presentPoint(metadata, { domain, self })) ?? {};
   let contents: "same" | "doubtful" = "same";
-  for (const [index, vbd] of (await domains.vbds.vbdsOf((await metadata.domains.get(domain))!)).entries()) {
-    const identity = arriving === undefined ? vbd.identity : arriving.left?.[index];
-    if (identity === undefined || !(await wasWritten({ ...vbd, identity }))) continue;
-    if (!(await showsWrite({ ...vbd, identity }))) contents = "doubtful";
+  for (const { vbd, closed } of (await ownCopy(deps, domain)).disks) {
+    if (closed.identity === undefined || !(await wasWritten(closed))) continue;
+    if (!(await showsWrite(closed))) contents = "doubtful";
     else if (!(await matchesSums(deps, vbd))) return "written";
   }
   return contents;

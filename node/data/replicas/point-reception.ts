@@ -20,10 +20,9 @@ import {
 import { digestsOf } from "../../../storage/blocks/range-digests.ts";
 import type { WritableFile } from "../../../storage/files/writable-file.ts";
 import { hasMigration } from "../../../storage/metadata/journal-queries.ts";
+import { mayHaveLostPower, ownCopy } from "../../../storage/metadata/own-copy.ts";
 import type { HeldState, KeptPointsRecord } from "../../../storage/metadata/point-records.ts";
-import { presentPoint } from "../../../storage/metadata/point-repository.ts";
 import type { DomainRecord, PointRecord, VbdRecord } from "../../../storage/metadata/records.ts";
-import { isBootable } from "../../../storage/metadata/replica-repository.ts";
 import { NodeError } from "../../errors/errors.ts";
 import type { FaultPoints } from "../../errors/fault-points.ts";
 import { refusalOf } from "../../errors/peer-words.ts";
@@ -48,6 +47,7 @@ import {
 } from "./copy-files.ts";
 import {
   type CopyStateDeps,
+  hasAllFiles,
   isAtEnd,
   isUntouched,
   namedPoint,
@@ -141,12 +141,12 @@ export class PointReception {
     await refuseForeignLastState(this.#deps, domain);
     await forgetForeignPaths(this.#deps, domain.id);
     const { record, isTouched } = await this.#presentRecord(known);
+    const found = await ownCopy(this.#deps, domain.id);
     const isOwn = record !== undefined && !isTouched && this.#isOwn(record, known);
     const isExpected = isOwn && isDescribed(known!, domain);
     // The replica's files exist, so reserve nothing. `ReplicaWriter` checks the free space as they grow.
     if (isExpected) room.promise(migration, { diskBytes: 0, memoryBytes: 0 });
-    const label = await metadata.replicas.get(domain.id, this.#deps.self);
-    const isReplica = isBootable(label);
+    const isReplica = found.state === "end-of-generation";
     const copies = isExpected ? copiesOf(record, domain, { isReplica }) : await this.#examined();
     await kept.keepIfLost(domain.id, { owner: this.#channel.peer, generation: this.#begin.generation });
     const rearrangement = isExpected ? undefined : await Rearrangement.of(this.#deps, known, domain);
@@ -154,13 +154,15 @@ export class PointReception {
     let end = isReplica ? wholeOf(copies) : undefined;
     // If the VM's disks have changed, check the former ones here: `copies` describes only the new ones.
     if (isReplica && rearrangement !== undefined)
-      end = (await isUntouched(metadata, known!)) ? { generation: label.generation } : undefined;
+      end = (await isUntouched(await ownCopy(this.#deps, domain.id)))
+        ? { generation: found.label!.generation }
+        : undefined;
     let whole = record === undefined ? end : record.whole;
     if (known !== undefined && rearrangement === undefined && (await this.#losesPoints(known)))
       whole = undefined;
     // If the daemon was killed during a point, other programs' writes cannot be detected. So the source compares the
     // replica. A failed sync leaves the same record.
-    const wasKilled = record?.arriving !== undefined && record.arriving.left === undefined;
+    const wasKilled = record !== undefined && found.state === "killed";
     // The source does not see an import, so the replica gets a new state, and the source compares it next time.
     const newState = end === undefined ? randomUUID() : stateFrom(randomUUID(), end);
     // Nothing proves that the new files of a rearrangement are as an earlier session has left them.
@@ -226,7 +228,7 @@ export class PointReception {
    */
   async #losesPoints(known: DomainRecord): Promise<boolean> {
     const { domain } = this.#begin;
-    const isComplete = await isUntouched(this.#deps.metadata, known, "unknown");
+    const isComplete = hasAllFiles(await ownCopy(this.#deps, domain.id));
     const isOther = !isComplete || hasReplacedVbd(known, domain) || hasOtherBase(known, domain);
     if (!isOther && !hasMoreVbds(known, domain)) return false;
     return (await moveLastStatesAside(this.#deps, domain)) || isOther;
@@ -341,26 +343,24 @@ export class PointReception {
    * First undoes an interrupted point, if that came from another source or this host has rebooted since.
    */
   async #presentRecord(known: DomainRecord | undefined): Promise<{ record?: PointRecord; isTouched?: true }> {
-    const { metadata, self, kept } = this.#deps;
-    const here = { domain: this.#begin.domain.id, self };
-    const found = await presentPoint(metadata, here);
-    if (found === undefined || known === undefined) return {};
-    if (!(await isUntouched(metadata, known, "unknown"))) return {};
+    const { kept, domains } = this.#deps;
+    const copy = await ownCopy(this.#deps, this.#begin.domain.id);
+    const found = copy.point;
+    if (found === undefined || known === undefined || !hasAllFiles(copy)) return {};
     let isTouched = false;
     if (found.arriving !== undefined) {
-      const { bootId, left = "unknown" } = found.arriving;
-      // After a reboot, do not compare identities: a loss of power changes the files too, and the undo logs repair
-      // that.
-      const isSameBoot = bootId === this.#deps.domains.vbds.bootId;
-      isTouched = isSameBoot && !(await isUntouched(metadata, known, left));
+      // The undo logs repair what a loss of power has changed.
+      const isSameBoot = !mayHaveLostPower(copy, domains.vbds.bootId);
+      isTouched = isSameBoot && copy.state === "interrupted" && !(await isUntouched(copy));
       if (isTouched && !(await this.#keepsPoints(known.id))) return {};
       if (!isTouched && isSameBoot && this.#isOwn(found, known)) return { record: found };
       await kept.goBackToWhole(known.id).catch(unlessDamaged);
     }
-    const record = await presentPoint(metadata, here);
+    const whole = await ownCopy(this.#deps, known.id);
+    const record = whole.point;
     // A replica whose first transfer was interrupted has no complete state to go back to.
     if (record?.whole === undefined || record.arriving !== undefined) return {};
-    if (!isTouched && (await isUntouched(metadata, known))) return { record };
+    if (!isTouched && (await isUntouched(whole))) return { record };
     return (await this.#keepsPoints(known.id)) ? { record, isTouched: true } : {};
   }
 

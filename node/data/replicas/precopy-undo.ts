@@ -15,16 +15,18 @@ import type { SpaceMeter } from "../../../storage/files/free-space.ts";
 import { isPresent } from "../../../storage/files/missing.ts";
 import { occupiedBytes } from "../../../storage/files/path-size.ts";
 import type { SharedLog } from "../../../storage/logs/open-undo-logs.ts";
+import { ownCopy } from "../../../storage/metadata/own-copy.ts";
 import { presentPoint } from "../../../storage/metadata/point-repository.ts";
 import type { DomainRecord, PointRecord, VbdRecord } from "../../../storage/metadata/records.ts";
 import { NodeError } from "../../errors/errors.ts";
 import type { DiskSums } from "../domains/disks/disk-sums.ts";
 import type { ReceptionRoom } from "../transfer/reception-room.ts";
 import { haveSameVbds } from "./copy-files.ts";
+import { CUT_SHORT, overwrittenLabel } from "./copy-labels.ts";
 import {
   type CopyStateDeps,
   exactState,
-  isUntouched,
+  hasAllFiles,
   receivingCommit,
   stateFrom,
   type WholeState,
@@ -43,8 +45,6 @@ type Replica = {
   point: Pick<PointRecord, "domain" | "source" | "state"> & { whole: WholeState };
 };
 
-/** The reason in the label of a replica that a migration writes to. */
-const CUT_SHORT = "a migration to this host was cut short";
 /** A comparison reads the whole disks. That counts as faster than sending this share of their data again. */
 const RESENT_SHARE_MAX = 0.1;
 const RESENT_BYTES_MIN = 1 << 20;
@@ -96,12 +96,11 @@ export class PrecopyUndo {
 
   /** Returns undefined if the replica has no usable point. Continues the undo logs of one that is not complete. */
   static async of(deps: PrecopyUndoDeps, domain: DomainDescription): Promise<PrecopyUndo | undefined> {
-    const { metadata, self, kept, domains } = deps;
+    const { kept, domains } = deps;
     const { id } = domain;
-    const known = await metadata.domains.get(id);
-    const record = await presentPoint(metadata, { domain: id, self });
-    if (known === undefined || record?.whole === undefined) return undefined;
-    if (!(await isUntouched(metadata, known, "unknown"))) return undefined;
+    const copy = await ownCopy(deps, id);
+    const { known, point: record } = copy;
+    if (known === undefined || record?.whole === undefined || !hasAllFiles(copy)) return undefined;
     if ((await kept.held(id))?.newest.isChanged || (await foreignWriteOf(deps, id))?.isWritten)
       return undefined;
     const undo = record.arriving?.undo;
@@ -207,10 +206,7 @@ export class PrecopyUndo {
     await this.close();
     // The point's record counts as long as the label has its time.
     const updatedAt = Math.max(clock.wallMs(), ((await metadata.points.get(domain))?.labelledAt ?? 0) + 1);
-    const label = { domain, host: self, generation: whole.generation, updatedAt, dirtySince: updatedAt };
-    await kept.commit(domain, {
-      replicas: [{ ...label, state: "receiving", reason: CUT_SHORT }],
-    });
+    await kept.commit(domain, { replicas: [overwrittenLabel({ domain, host: self, updatedAt }, whole)] });
     const point = nameOfState(whole);
     log.warn("a migration overwrites a recovery point, which is lost if the migration fails", {
       domain,

@@ -11,7 +11,7 @@ import { z } from "zod";
 import { messageOf } from "../../../../protocol/errors.ts";
 import { afterBoot, type FileIdentity, fingerprint } from "../../../../storage/files/file-identity.ts";
 import { type LogicalVolume, logicalVolumeAt } from "../../../../storage/files/logical-volume.ts";
-import { presentPoint } from "../../../../storage/metadata/point-repository.ts";
+import { ownCopy, withIdentity } from "../../../../storage/metadata/own-copy.ts";
 import { VbdRecord } from "../../../../storage/metadata/records.ts";
 import { allowWrites, forbidWrites, readOnlyVersions } from "../../../hypervisors/read-only-volumes.ts";
 import { isHostShuttingDown } from "../../../system/host-shutdown.ts";
@@ -98,10 +98,8 @@ async function renew(deps: Deps, copies: readonly Copy[], proofs: Readonly<Proof
 }
 
 async function store({ metadata, self }: Deps, { vbd, index }: Copy, identity: Identity): Promise<void> {
-  const point = await presentPoint(metadata, { domain: vbd.domain, self });
-  if (point?.arriving?.left === undefined) return metadata.journal.commit({ vbds: [{ ...vbd, identity }] });
-  const arriving = { ...point.arriving, left: point.arriving.left.with(index, identity) };
-  await metadata.journal.commit({ point: { ...point, arriving } });
+  const { point } = await ownCopy({ metadata, self }, vbd.domain);
+  await metadata.journal.commit(withIdentity(point, { vbd, index }, identity));
 }
 
 /** Returns the cleanly closed copies of other hosts' VMs that are active logical volumes. */
@@ -110,14 +108,12 @@ async function closedCopies({ metadata, self }: Deps): Promise<Copy[]> {
   for (const record of await metadata.vbds.list()) {
     // Leave files alone: their file system may hang.
     if (record.identity !== undefined && record.identity.taken === undefined) continue;
-    const known = await metadata.domains.get(record.domain);
-    if (known === undefined || known.owner === self) continue;
-    const index = known.vbds.findIndex(({ name }) => name === record.name);
-    const { arriving } = (await presentPoint(metadata, { domain: known.id, self })) ?? {};
-    const identity = arriving === undefined ? record.identity : arriving.left?.[index];
-    if (index < 0 || identity?.taken === undefined) continue;
+    const { known, disks } = await ownCopy({ metadata, self }, record.domain);
+    const disk = disks.find(({ vbd }) => vbd.name === record.name);
+    const identity = disk?.closed.identity;
+    if (known?.owner === self || disk === undefined || identity?.taken === undefined) continue;
     const volume = await logicalVolumeAt(record.path);
-    if (volume !== undefined) copies.push({ ...volume, vbd: { ...record, identity }, index });
+    if (volume !== undefined) copies.push({ ...volume, vbd: { ...record, identity }, index: disk.index });
   }
   return copies;
 }

@@ -11,7 +11,7 @@ import type { BlockBitmap } from "../../../../protocol/block-bitmap.ts";
 import { BLOCK_SIZE_BYTES, blockCountOf } from "../../../../protocol/units.ts";
 import { syncDirectoryOf } from "../../../../storage/files/byte-file.ts";
 import type { OpenUndoLogs } from "../../../../storage/logs/open-undo-logs.ts";
-import { presentPoint } from "../../../../storage/metadata/point-repository.ts";
+import { ownCopy } from "../../../../storage/metadata/own-copy.ts";
 import type { DomainRecord, VbdRecord } from "../../../../storage/metadata/records.ts";
 import type { SealedState, SumsRecord } from "../../../../storage/metadata/sums-record.ts";
 import { fillUnknownSums } from "../../../../storage/sums/scan.ts";
@@ -239,22 +239,14 @@ export class HostSums {
   }
 
   async #states(domain: string): Promise<Omit<Found, "seal">[]> {
-    const { metadata, self, paths } = this.#deps;
-    const [known, vbds, point] = await Promise.all([
-      metadata.domains.get(domain),
-      metadata.vbds.list(domain),
-      presentPoint(metadata, { domain, self }),
-    ]);
-    if (known === undefined) return [];
-    return known.vbds.flatMap(({ name }, index): Omit<Found, "seal">[] => {
-      const vbd = vbds.find((each) => each.name === name);
-      if (vbd === undefined) return [];
-      if (known.owner === self) return [{ vbd, state: { kind: "live", generation: known.generation } }];
-      if (point?.arriving === undefined) return [{ vbd, state: restingState(vbd.identity) }];
+    const { self, paths } = this.#deps;
+    const { known, point, disks } = await ownCopy(this.#deps, domain);
+    return disks.flatMap(({ vbd, closed }): Omit<Found, "seal">[] => {
+      if (known?.owner === self) return [{ vbd, state: { kind: "live", generation: known.generation } }];
+      if (point?.arriving === undefined || closed.identity !== undefined)
+        return [{ vbd: closed, state: restingState(closed.identity) }];
       const { arriving, whole, state, labelledAt } = point;
-      const identity = arriving.left?.[index];
-      if (identity !== undefined) return [{ vbd: { ...vbd, identity }, state: restingState(identity) }];
-      const undoLog = paths.undoLog(domain, name, arriving.undo);
+      const undoLog = paths.undoLog(domain, vbd.name, arriving.undo);
       if (whole === undefined || !existsSync(undoLog)) return [{ vbd, state: undefined }];
       return [{ vbd, state: { kind: "arriving", state, labelledAt }, undoLog }];
     });

@@ -7,19 +7,20 @@ import type { DestinationRecord } from "../../../../protocol/destination.ts";
 import { GenerationLog } from "../../../../protocol/generation-log.ts";
 import type { DomainDescription } from "../../../../protocol/messages.ts";
 import { unpacked } from "../../../../protocol/travelling-state.ts";
-import { blockCountOf, type Generation } from "../../../../protocol/units.ts";
+import { blockCountOf } from "../../../../protocol/units.ts";
 import type { Metadata } from "../../../../storage/metadata/metadata.ts";
 import type { Commit, RecordCommit } from "../../../../storage/metadata/migration-journal.ts";
 import type { DomainRecord, ReplicaRecord } from "../../../../storage/metadata/records.ts";
 import { describedFields } from "../../domains/copies/copies.ts";
 import { closeGeneration, storedEntries } from "../../domains/disks/stored-log.ts";
+import { overwrittenLabel, runningLabel } from "../../replicas/copy-labels.ts";
 import type { PreparedState } from "./destination-deps.ts";
 
 export type DestinationFacts = {
   self: string;
   nowMs: number;
   /** This host's metadata about the VM from before the migration. */
-  before: { createdAt: number | undefined; replicaGeneration: Generation; dirtySince?: number };
+  before: { createdAt: number | undefined; label: ReplicaRecord | undefined };
   prepared: PreparedState | undefined;
 };
 
@@ -31,11 +32,7 @@ export async function knownBefore(
     metadata.domains.get(domain),
     metadata.replicas.get(domain, self),
   ]);
-  return {
-    createdAt: known?.createdAt,
-    replicaGeneration: replica?.generation ?? 0,
-    ...(replica?.dirtySince !== undefined && { dirtySince: replica.dirtySince }),
-  };
+  return { createdAt: known?.createdAt, label: replica };
 }
 
 export function destinationCommit(
@@ -44,38 +41,21 @@ export function destinationCommit(
   facts: DestinationFacts,
 ): RecordCommit {
   const journal = { role: "destination", domain: domainId, record } as const;
+  const place = { domain: domainId, host: facts.self, updatedAt: facts.nowMs };
   switch (record.phase) {
     case "receiving":
-      return { journal, replicas: beingWritten(domainId, facts) };
+      return { journal, replicas: [overwrittenLabel(place, facts.before.label)] };
     case "prepared":
       return { journal, ...prepared(record, facts) };
     case "owner":
       return {
         journal,
         domain: domainRecord(record.domain, record.generation + 1, facts),
-        replicas: [noReplica(domainId, facts)],
+        replicas: [runningLabel(place)],
       };
     default:
       return { journal };
   }
-}
-
-/**
- * Returns a record which says that this host no longer has a replica of the VM, because the VM itself now runs on that
- * copy. Generation 0 means "no replica".
- */
-function noReplica(domain: string, { self, nowMs }: DestinationFacts): ReplicaRecord {
-  const reason = "the VM runs on this copy";
-  return { domain, host: self, generation: 0, updatedAt: nowMs, state: "unknown", reason };
-}
-
-/**
- * Marks this host's replica as being overwritten by a migration. `generation` still tells which state it held before.
- */
-function beingWritten(domain: string, { self, nowMs, before }: DestinationFacts): ReplicaRecord[] {
-  const reason = "a migration to this host was cut short";
-  const { replicaGeneration: generation, dirtySince = nowMs } = before;
-  return [{ domain, host: self, generation, updatedAt: nowMs, dirtySince, state: "receiving", reason }];
 }
 
 /**

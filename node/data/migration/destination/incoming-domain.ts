@@ -49,6 +49,7 @@ import { refuseOtherFile, shortenClosed, withFormats } from "../../domains/disks
 import { isReplacedByHand, twinsOf } from "../../domains/guests/twins.ts";
 import type { HostDomains } from "../../domains/host-domains.ts";
 import type { Hooks } from "../../hooks/hooks.ts";
+import { CUT_SHORT, isFirstAttempt, restoredLabel } from "../../replicas/copy-labels.ts";
 import type { PrecopyUndo } from "../../replicas/precopy-undo.ts";
 import type { ReceptionRoom } from "../../transfer/reception-room.ts";
 import type { DestinationDeps, ResumeHooks, TrustedCopy } from "./destination-deps.ts";
@@ -285,8 +286,9 @@ export class DomainReception {
     if (replica === undefined) return;
     const updatedAt = clock.wallMs();
     if (await this.#isAsBefore(restored, replica)) {
-      const { dirtySince: _dirtySince, reason: _reason, ...label } = replica;
-      return metadata.journal.commit({ replicas: [{ ...label, updatedAt, state: "whole" }] });
+      return metadata.journal.commit({
+        replicas: [restoredLabel(replica, { updatedAt, hasWritten: false })],
+      });
     }
     const isReplica =
       copies !== undefined &&
@@ -300,20 +302,15 @@ export class DomainReception {
       const written = (await metadata.vbds.list(domain.id)).filter(({ name }) => !restored.includes(name));
       await shortenClosed(domains.vbds.gate, withFormats(domain, written));
       await metadata.journal.commit({
-        replicas: [
-          { ...replica, updatedAt, state: "unknown", reason: "a migration to this host was cut short" },
-        ],
+        replicas: [{ ...replica, updatedAt, state: "unknown", reason: CUT_SHORT }],
       });
       return;
     }
-    const { dirtySince = updatedAt, reason: _reason, ...label } = replica;
-    // A `dirtySince` older than this attempt's label means that an earlier attempt has written to the copy.
-    const isMixed = this.#hasWritten || dirtySince < replica.updatedAt;
     const vbds = await domains.vbds.identify(domain);
     await metadata.journal.commit({
       vbds,
       sums: await this.sums?.atRest(vbds),
-      replicas: [{ ...label, updatedAt, state: "whole", ...(isMixed && { dirtySince }) }],
+      replicas: [restoredLabel(replica, { updatedAt, hasWritten: this.#hasWritten })],
     });
   }
 
@@ -321,9 +318,9 @@ export class DomainReception {
   async #isAsBefore(restored: readonly string[], label: ReplicaRecord): Promise<boolean> {
     const { metadata, domains } = this.#deps;
     const known = restored.length > 0 ? await metadata.domains.get(label.domain) : undefined;
-    // A copy that gets recovery points is not the end of a generation. An older `dirtySince` is an earlier attempt's.
+    // A copy that gets recovery points is not the end of a generation.
     if (known === undefined || (await metadata.points.get(known.id)) !== undefined) return false;
-    if (label.generation === 0 || label.dirtySince !== label.updatedAt) return false;
+    if (label.generation === 0 || !isFirstAttempt(label)) return false;
     const vbds = await domains.vbds.vbdsOf(known);
     return vbds.every(({ name, identity }) => restored.includes(name) && identity !== undefined);
   }

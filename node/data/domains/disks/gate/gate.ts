@@ -19,7 +19,7 @@ import { fileIdOf } from "../../../../../storage/files/held-file.ts";
 import { isMissing, isPresent, unlessMissing } from "../../../../../storage/files/missing.ts";
 import { WritableFile } from "../../../../../storage/files/writable-file.ts";
 import type { OpenUndoLogs } from "../../../../../storage/logs/open-undo-logs.ts";
-import { presentPoint } from "../../../../../storage/metadata/point-repository.ts";
+import { ownCopy } from "../../../../../storage/metadata/own-copy.ts";
 import type { DomainRecord, VbdRecord } from "../../../../../storage/metadata/records.ts";
 import { SUM_UNKNOWN } from "../../../../../storage/sums/block-sum.ts";
 import { SAMPLES_MAX, type Sample } from "../../../../../storage/sums/samples.ts";
@@ -398,19 +398,18 @@ export class Gate {
   /** Returns what this host's records say of its own writes to the disk. */
   async #historyOf(disk: StoredDisk): Promise<History> {
     const { domain, name, identity } = disk;
-    const { metadata, self, paths, undoLogs } = this.#deps;
-    const point = await presentPoint(metadata, { domain, self });
-    const vbds = (await metadata.domains.get(domain))?.vbds ?? [];
-    const index = vbds.findIndex((vbd) => vbd.name === name);
-    const arriving = index >= 0 && (await this.#isRecorded(disk)) ? point?.arriving : undefined;
-    const closed = (arriving === undefined ? identity : arriving.left?.[index]) as FileIdentity | undefined;
+    const { paths, undoLogs } = this.#deps;
+    const { point, disks } = await ownCopy(this.#deps, domain);
+    const own = disks.find(({ vbd }) => vbd.name === name && vbd.path === disk.path);
+    const arriving = own && point?.arriving;
+    const closed = (arriving === undefined ? identity : own?.closed.identity) as FileIdentity | undefined;
     const otherwise: History = { writes: closed === undefined ? "unknown" : NO_WRITES, identity: closed };
     if (arriving === undefined) return otherwise;
     const log = paths.undoLog(domain, name, arriving.undo);
     if (!isPresent(log)) return otherwise;
     // A damaged log tells nothing. Its readers report the damage.
     const blocks = await undoLogs
-      .with(log, vbds[index]!.sizeBytes, async (undo) => undo.blocks)
+      .with(log, own!.vbd.sizeBytes, async (undo) => undo.blocks)
       .catch(() => undefined);
     return { ...otherwise, ...(blocks && { writes: blocks }) };
   }
