@@ -1,7 +1,6 @@
-/** The labs: programs that run whole clusters on this machine. `main.ts` starts them, and `gate.ts` makes steps of them. */
+/** The labs: programs that run whole clusters on this machine. `main.ts` starts them, and the gate and the soak make steps of them. */
 
-import { DEBIAN, DEBIAN_12, MEMORY_8_GIB, programs, ROOT, TIME_NAMESPACES } from "./gate/needs.ts";
-import type { Need } from "./gate/step.ts";
+import { DEBIAN, DEBIAN_12, MEMORY_8_GIB, type Need, programs, ROOT, TIME_NAMESPACES } from "./gate/needs.ts";
 
 export type Lab = {
   shows: string;
@@ -12,7 +11,7 @@ export type Lab = {
   minutes: number;
   /** Its hosts are emulated machines. On a slow machine they take five times as long. */
   isNested?: boolean;
-  /** It only measures, and needs a machine without other work. The release gate leaves it out. */
+  /** It only measures, and needs a machine without other work. The gate and the soak leave it out. */
   onlyMeasures?: boolean;
 };
 
@@ -20,6 +19,8 @@ export type Lab = {
 export const LINUX_GUEST: readonly Need[] = [DEBIAN, ...programs("gcc", "mkfs.ext4")];
 export const LIBVIRT: readonly Need[] = [ROOT, ...LINUX_GUEST];
 export const XEN: readonly Need[] = [DEBIAN_12, ...programs("gcc", "mkfs.ext4", "qemu-system-x86_64", "xz")];
+/** For `week --layers`. */
+export const LAYERS: readonly Need[] = [ROOT, DEBIAN, ...programs("qemu-img", "as")];
 const NAT = programs("ip", "nft", "conntrack");
 
 export const LABS = {
@@ -139,13 +140,6 @@ export const LABS = {
     file: "labs/scale/scenario.ts",
     needs: [],
     minutes: 5,
-    onlyMeasures: true,
-  },
-  page: {
-    shows: "what an open web page costs",
-    file: "labs/page/scenario.ts",
-    needs: programs("chromium-headless-shell"),
-    minutes: 3,
     onlyMeasures: true,
   },
 } as const satisfies Record<string, Lab>;

@@ -3,19 +3,17 @@
 import { spawnSync } from "node:child_process";
 import { join } from "node:path";
 import { formatTable } from "../node/cli/output.ts";
-import { STEPS } from "./gate.ts";
+import { lackOf } from "./gate/needs.ts";
 import { LABS, type Lab, type LabName } from "./labs.ts";
 
 /** A lab's module either runs when it is imported, and reads `process.argv`, or it exports `LAB`. */
 type LabModule = { LAB?: { options: string; run(args: readonly string[]): Promise<void> } };
 
 function listing(): string {
-  const stepsOf = (name: string): string => String(STEPS.filter(({ lab }) => lab === name).length || "");
   const table = formatTable<[string, Lab]>(
     [
       { title: "LAB", cell: ([name]) => name },
       { title: "MINUTES", align: "right", cell: ([, { minutes }]) => String(minutes) },
-      { title: "IN GATE", align: "right", cell: ([name]) => stepsOf(name) },
       { title: "WHAT IT SHOWS", cell: ([, { shows }]) => shows },
       { title: "NEEDS", cell: ([, { needs }]) => needs.map(({ name }) => name).join(", ") },
     ],
@@ -25,13 +23,19 @@ function listing(): string {
 
 ${table}
 MINUTES: of a run without options, on two cores. \`npm run testnet -- LAB --help\` has a lab's options.
-IN GATE: the lab's steps in \`npm run release:check\`. \`npm run bench\` has the benchmarks.
+\`npm run bench\` has the benchmarks.
 `;
 }
 
 async function run(name: LabName, args: readonly string[]): Promise<void> {
   const file = join(import.meta.dirname, LABS[name].file);
   const wantsHelp = args.includes("--help");
+  const lack = wantsHelp ? undefined : lackOf(LABS[name].needs);
+  if (lack !== undefined) {
+    process.stderr.write(`The lab ${name} ${lack}\n`);
+    process.exitCode = 2;
+    return;
+  }
   if (file.endsWith(".sh")) {
     // A script's first comment is its help.
     const [program, ...words] = wantsHelp

@@ -1,5 +1,5 @@
 /**
- * Tests our udev rules with Debian's udev and LVM, which `npm run xen` has unpacked. `udevadm test` only reports what udev
+ * Tests our udev rules with Debian's udev and LVM, which `npm run testnet -- xen` has unpacked. `udevadm test` only reports what udev
  * would do with a device.
  */
 

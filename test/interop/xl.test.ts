@@ -1,6 +1,6 @@
 /**
  * Tests the configurations that Sojourn writes for Xen with the real `xl`: does it understand them, and is a domain
- * that was taken over from one of xl's files still the same? xl comes from the packages that `npm run xen` has
+ * that was taken over from one of xl's files still the same? xl comes from the packages that `npm run testnet -- xen` has
  * unpacked; reading a configuration does not need Xen.
  */
 

@@ -1,6 +1,6 @@
 /**
  * `npm run test:kernel`: runs the tests that need kernel modules (device mapper, NBD, a watchdog) in an emulated machine, so that
- * this machine does not need the modules. The emulated machine has the same system as dom0 of `npm run xen`, but
+ * this machine does not need the modules. The emulated machine has the same system as dom0 of `npm run testnet -- xen`, but
  * without Xen. The system is built if it is missing. With `--dom0 debian`, udev and LVM work on the disks as well.
  */
 
@@ -124,7 +124,7 @@ async function main(): Promise<boolean> {
       10,
     )
     .addOption(
-      new Option("--dom0 <system>", "of the machine, as in `npm run xen`")
+      new Option("--dom0 <system>", "of the machine, as in `npm run testnet -- xen`")
         .choices(["minimal", "debian"])
         .default("minimal"),
     )

@@ -1,7 +1,6 @@
-/** Tests that the checks of `npm run points` and of the benchmarks of points find what they are for. */
+/** Tests that the checks of `npm run testnet -- points` find what they are for. */
 
 import { expect, test } from "vitest";
-import { type CopySample, copyRows } from "../../testnet/bench/steady-points.ts";
 import { disksAfter, stepsOf as stepsOfBlocks } from "../../testnet/labs/points/block-writer.ts";
 import { stepsOf as stepsOfDatabase } from "../../testnet/labs/points/database.ts";
 import { breaksOf } from "../../testnet/labs/points/point-run.ts";
@@ -30,25 +29,6 @@ test("the breaks let at least ten points boot, and freeze only with --quiesce", 
     breaksOf({ quiesce: true }).filter(({ afterwards }) => afterwards === "lost").length,
   ).toBeGreaterThanOrEqual(10);
   expect(breaksOf({ quiesce: false }).map(({ step }) => step)).not.toContain("source-point-frozen");
-});
-
-test("a guest that is copied is compared with the same guest without a copy", () => {
-  const sample = (way: CopySample["way"], iops: number): CopySample => ({
-    way,
-    iops,
-    bytesPerSecond: 0,
-    p50Us: 1,
-    p99Us: 1e6 / iops,
-  });
-  const rows = copyRows([
-    [sample("on", 1000), sample("points", 500), sample("plain", 2000), sample("backup", 500)],
-  ]);
-  expect(rows.map(({ way, ofNone, p99OfNone }) => [way, ofNone, p99OfNone])).toEqual([
-    ["on", 1, 1],
-    ["points", 0.5, 2],
-    ["plain", 1, 1],
-    ["backup", 0.25, 4],
-  ]);
 });
 
 test("the tour's move to a fresh point comes last, and leads to the host left longest ago", () => {

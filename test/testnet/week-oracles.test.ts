@@ -1,4 +1,4 @@
-/** Tests how `npm run week` judges a maintenance run, and what the hosts have read. */
+/** Tests how `npm run testnet -- week` judges a maintenance run, and what the hosts have read. */
 
 import { execFile } from "node:child_process";
 import { mkdtempSync, rmSync, writeFileSync } from "node:fs";

@@ -1,4 +1,4 @@
-/** Tests the parts of `npm run week` that decide whether it finds a fault, and how it reports one. */
+/** Tests the parts of `npm run testnet -- week` that decide whether it finds a fault, and how it reports one. */
 
 import { linkSync, mkdtempSync, readFileSync, renameSync, rmSync, writeFileSync } from "node:fs";
 import { tmpdir } from "node:os";

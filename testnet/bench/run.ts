@@ -1,38 +1,26 @@
 /** `npm run bench -- NAME [options]`: compares two or more ways of doing the same thing, in one run on one machine. */
 
 import { runBusy } from "./busy.ts";
-import { runDirtyRate } from "./dirty-rate.ts";
 import { runGuestIo } from "./guest-io.ts";
 import { runLinks } from "./links.ts";
 import { runMigrate } from "./migrate.ts";
-import { runNbd } from "./nbd.ts";
-import { runPivots } from "./pivots.ts";
 import { runSilence } from "./silence.ts";
-import { runSizes } from "./sizes.ts";
-import { runSteady } from "./steady.ts";
 import { runStream } from "./stream.ts";
 import { runSums } from "./sums.ts";
 import { runThinLine } from "./thin-line.ts";
-import { runTracker } from "./tracker.ts";
 import { runWan } from "./wan.ts";
 import { runWayBack } from "./way-back.ts";
 import { runXenTracker } from "./xen-tracker.ts";
 
 const BENCHES: Record<string, (args: readonly string[]) => Promise<boolean>> = {
   busy: runBusy,
-  "dirty-rate": runDirtyRate,
   "guest-io": runGuestIo,
   links: runLinks,
   migrate: runMigrate,
-  nbd: runNbd,
-  pivots: runPivots,
   silence: runSilence,
-  sizes: runSizes,
-  steady: runSteady,
   stream: runStream,
   sums: runSums,
   "thin-line": runThinLine,
-  tracker: runTracker,
   wan: runWan,
   "way-back": runWayBack,
   "xen-tracker": runXenTracker,

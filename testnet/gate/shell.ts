@@ -1,63 +1,45 @@
 /**
- * Runs the gate's shell commands, each with a time limit, and ends all processes that they leave. Daemons and guests leave
+ * Runs shell commands, each with a time limit, and ends all processes that they leave. Daemons and guests leave
  * their process group and outlive their parents, so the descendants of a command are noted while it runs.
  */
 
 import { spawn } from "node:child_process";
 import { once } from "node:events";
-import { closeSync, openSync, readFileSync, renameSync, rmSync, writeFileSync } from "node:fs";
+import { closeSync, openSync } from "node:fs";
 import { join } from "node:path";
 import { killQuietly, startTimeOf } from "../../node/system/process-start.ts";
-import { isPresent } from "../../storage/files/missing.ts";
 import { groupOf, withDescendants } from "../harness/processes.ts";
 import { until } from "../harness/waiting.ts";
 
 export type Ending = { kind: "exit"; code: number | string } | { kind: "limit" } | { kind: "stopped" };
 
-export type ShellOptions = {
-  log: string;
-  limitMs: number;
-  /** If the command ends by itself, the processes that have left its group stay. */
-  keepsProcesses?: boolean;
-  signal?: AbortSignal;
-};
+export type ShellOptions = { log: string; limitMs: number; signal: AbortSignal };
+
+/** The command that builds the program for the labs. */
+export const BUNDLE = "SOJOURN_DIST=.cache/bundle npm run build";
 
 const LOOK_MS = 1000;
 /** After SIGTERM, a lab has this long to remove its daemons, mounts and namespaces. */
 const GRACE_MS = 60_000;
-/** Descriptor 3 ends with the gate, also after `kill -9`. Then the command's process group gets SIGTERM. */
+/** Descriptor 3 ends with this process, also after `kill -9`. Then the command's process group gets SIGTERM. */
 const WRAPPER = '( (read -r _ <&3; kill -TERM 0) & ); exec bash -o pipefail -ec "$1" 3<&-';
-/** These would change what a step runs, or lead npm to the checkout from which the gate was started. */
-const FOREIGN_VARIABLES =
-  /^(?:SOJOURN_|SEEDS?$|MODULAR$|GIT_|npm_(?:package_|lifecycle_|config_local_prefix$))/;
+/** These would change what a step runs. */
+const FOREIGN_VARIABLES = /^(?:SOJOURN_|(?:NEW_)?SEEDS?$|MODULAR$)/;
 
 export class Shell {
-  readonly #clone: string;
-  readonly #notes: string;
+  readonly #root: string;
   /** The start time of each noted process. It tells that process from a later one with the same id. */
   #processes = new Map<number, string>();
 
-  /** `notes` is a file from which the next gate learns the processes, if this one is killed. */
-  constructor(clone: string, notes: string) {
-    this.#clone = clone;
-    this.#notes = notes;
+  constructor(root: string) {
+    this.#root = root;
   }
 
-  /** Ends the processes that a killed gate has left. */
-  async endLeftovers(): Promise<void> {
-    if (!isPresent(this.#notes)) return;
-    const [boot, ...lines] = readFileSync(this.#notes, "utf8").split("\n");
-    if (boot !== bootId()) return;
-    const pairs = lines.map((line) => line.split(" "));
-    this.#processes = new Map(pairs.flatMap(([pid, start]) => (start ? [[Number(pid), start]] : [])));
-    await this.#killAll();
-  }
-
-  async run(command: string, { log, limitMs, keepsProcesses, signal }: ShellOptions): Promise<Ending> {
-    if (signal?.aborted) return { kind: "stopped" };
+  async run(command: string, { log, limitMs, signal }: ShellOptions): Promise<Ending> {
+    if (signal.aborted) return { kind: "stopped" };
     const output = openSync(log, "w");
     const child = spawn("bash", ["-c", WRAPPER, "bash", command], {
-      cwd: this.#clone,
+      cwd: this.#root,
       env: this.#environment(),
       detached: true,
       stdio: ["ignore", output, output, "pipe"],
@@ -68,17 +50,16 @@ export class Shell {
     const { promise, resolve } = Promise.withResolvers<Ending>();
     const stop = (): void => resolve({ kind: "stopped" });
     child.once("exit", (code, name) => resolve({ kind: "exit", code: code ?? name! }));
-    signal?.addEventListener("abort", stop);
+    signal.addEventListener("abort", stop);
     const limit = setTimeout(() => resolve({ kind: "limit" }), limitMs);
     this.#note(group);
     const looks = setInterval(() => this.#note(), LOOK_MS);
     const ending = await promise;
     clearTimeout(limit);
     clearInterval(looks);
-    signal?.removeEventListener("abort", stop);
+    signal.removeEventListener("abort", stop);
     if (ending.kind !== "exit") await this.#askToEnd(group);
     killQuietly(-group);
-    if (ending.kind === "exit" && keepsProcesses) this.#processes.clear();
     await this.#killAll();
     child.stdio[3]?.destroy();
     return ending;
@@ -105,7 +86,6 @@ export class Shell {
       for (const pid of this.#processes.keys()) killQuietly(pid);
       return this.#processes.size === 0 || undefined;
     });
-    rmSync(this.#notes, { force: true });
   }
 
   /** Forgets the processes that have ended, and adds the descendants of the others. */
@@ -116,21 +96,15 @@ export class Shell {
       return start === undefined ? [] : [[pid, start] as const];
     });
     this.#processes = new Map(found);
-    writeFileSync(`${this.#notes}.tmp`, [bootId(), ...found.map((pair) => pair.join(" "))].join("\n"));
-    renameSync(`${this.#notes}.tmp`, this.#notes);
   }
 
   #environment(): NodeJS.ProcessEnv {
     const inherited = Object.entries(process.env).filter(([name]) => !FOREIGN_VARIABLES.test(name));
     return {
       ...Object.fromEntries(inherited),
-      PATH: `${join(this.#clone, "node_modules", ".bin")}:${process.env.PATH}`,
-      // The table's setup builds it. The labs start many daemons, and a bundle starts three times as fast as the sources.
-      SOJOURN_BUNDLE: join(this.#clone, ".cache", "bundle"),
+      PATH: `${join(this.#root, "node_modules", ".bin")}:${process.env.PATH}`,
+      // `BUNDLE` builds it. The labs start many daemons, and a bundle starts three times as fast as the sources.
+      SOJOURN_BUNDLE: join(this.#root, ".cache", "bundle"),
     };
   }
-}
-
-function bootId(): string {
-  return readFileSync("/proc/sys/kernel/random/boot_id", "utf8").trim();
 }

@@ -1,36 +1,54 @@
-/** The types of the release gate's table. */
+/** A step of the release gate, or a run of the soak. */
 
-/** Something that a machine must have for a step. */
-export type Need = { name: string; isMet(): boolean };
-
-/** Nested hosts that stay, paused, from one step to the next. */
-export type KeptHosts = {
-  /** Their processes have a path in this folder on their command lines. */
-  folder: string;
-  /** The shell command that ends them. */
-  end: string;
-};
+import { LABS, type Lab, type LabName } from "../labs.ts";
+import type { Need } from "./needs.ts";
 
 export type Step = {
   name: string;
-  shows: string;
-  /** A shell command that runs in the clone's top folder. The step passes if it exits with 0. */
+  /** A shell command that runs in the checkout's top folder. The step passes if it exits with 0. */
   command: string;
-  needs: readonly Need[];
   /** An estimate for two cores. */
   minutes: number;
   limitMinutes: number;
-  seeds?: string;
-  /** True if it runs on nested hosts. Only such a step's pass can be carried over to a later commit. */
-  isNested?: boolean;
-  /** A shell command that downloads or builds what the step uses. If it fails, the step is not run. */
-  setup?: string;
-  /** Steps with the same hosts form a series: each continues from where the one before it has ended. */
-  hosts?: KeptHosts;
+  needs: readonly Need[];
 };
 
-export type Table = {
-  /** A shell command that installs and builds in the clone, before the first step. */
-  setup: string;
-  steps: readonly Step[];
-};
+export type StepOptions = { minutes: number; needs?: readonly Need[]; isNested?: boolean };
+
+const LIMIT_FACTOR = { plain: 3, nested: 5 };
+/** A first run also downloads and builds what it uses. On slow cores, one move between nested hosts takes 11 minutes. */
+const LIMIT_MINUTES_MIN = { plain: 20, nested: 90 };
+
+export function step(name: string, command: string, { minutes, needs = [], isNested }: StepOptions): Step {
+  const kind = isNested ? "nested" : "plain";
+  const limitMinutes = Math.max(LIMIT_MINUTES_MIN[kind], minutes * LIMIT_FACTOR[kind]);
+  return { name, command, minutes, limitMinutes, needs };
+}
+
+/** Returns a step that runs a lab. `name` is the lab's, with or without a suffix. `before` is typed before its command. */
+export function labStep(
+  name: LabName | `${LabName}-${string}`,
+  args: string,
+  { before, needs = [], ...options }: StepOptions & { before?: string },
+): Step {
+  const labName = (Object.keys(LABS) as LabName[]).find((each) => isNamed(name, each))!;
+  const lab: Lab = LABS[labName];
+  // Without npm in between: it would pass a signal on that the lab has got already, and so end the lab's clean-up.
+  const command = [before, "node testnet/main.ts", labName, args].filter(Boolean).join(" ");
+  return step(name, command, {
+    isNested: lab.isNested === true,
+    ...options,
+    needs: [...lab.needs, ...needs],
+  });
+}
+
+/** Returns those of `all` that the user has named, or all if there is no name. `week` also stands for `week-…`. */
+export function named<T extends { name: string }>(all: readonly T[], names: readonly string[]): T[] {
+  const unknown = names.find((typed) => !all.some(({ name }) => isNamed(name, typed)));
+  if (unknown !== undefined) throw new Error(`nothing is called ${unknown}; --help lists the names`);
+  return all.filter(({ name }) => names.length === 0 || names.some((typed) => isNamed(name, typed)));
+}
+
+function isNamed(name: string, typed: string): boolean {
+  return name === typed || name.startsWith(`${typed}-`);
+}

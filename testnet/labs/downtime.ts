@@ -1,5 +1,5 @@
 /**
- * `npm run downtime`: measures how much the disk adds to a domain's downtime. The same guest with the same memory
+ * `npm run testnet -- downtime`: measures how much the disk adds to a domain's downtime. The same guest with the same memory
  * migrates without disk I/O, and with small and large disks that have few and many dirty blocks when the guest is
  * frozen. While the guest is frozen, only the bitmap of the missing blocks should be sent, so the downtime should be
  * the same in all cases.

@@ -22,7 +22,7 @@ import { XEN_CAPABILITIES, xenRole } from "../../hypervisors/xen/dom0.ts";
 import { installCommand, OS_RELEASE } from "../../system/package-manager.ts";
 import { type Finding, type Run, run } from "./finding.ts";
 
-/** The oldest QEMU that `npm run kvm` runs, that of Debian 12. */
+/** The oldest QEMU that `npm run testnet -- kvm` runs, that of Debian 12. */
 const QEMU_TESTED_MIN = { major: 7, minor: 2 };
 
 /** The system files that the checks read. Tests replace them by files of their own. */

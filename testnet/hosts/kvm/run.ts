@@ -1,5 +1,5 @@
 /**
- * `npm run kvm`: runs Sojourn's Debian package on two nested Debian hosts with KVM, libvirt, AppArmor and systemd. See
+ * `npm run testnet -- kvm`: runs Sojourn's Debian package on two nested Debian hosts with KVM, libvirt, AppArmor and systemd. See
  * `--help` for the options, and README.md in this folder.
  */
 
@@ -41,7 +41,7 @@ function say(what: string): void {
 function parseOptions(): Options {
   const list = (steps: readonly Step[]): string =>
     steps.map(({ name, what }) => `  ${name.padEnd(12)} ${what}`).join("\n");
-  return new Command("npm run kvm --")
+  return new Command("npm run testnet -- kvm")
     .description("runs Sojourn's package on two nested Debian hosts with KVM, libvirt, AppArmor and systemd")
     .addOption(
       new Option("--debian <release>", "of the hosts").choices(Object.keys(CODE_NAMES)).default("12"),

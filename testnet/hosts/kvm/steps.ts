@@ -1,5 +1,5 @@
 /**
- * The steps of `npm run kvm`, in their order. They type what the manual says. Each one finds the guests where they are,
+ * The steps of `npm run testnet -- kvm`, in their order. They type what the manual says. Each one finds the guests where they are,
  * so it can also run alone on hosts that were kept.
  */
 

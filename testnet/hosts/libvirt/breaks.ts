@@ -1,5 +1,5 @@
 /**
- * `npm run libvirt -- --break`: one migration for each fault at each named step. Afterwards one host alone has the domain, no two
+ * `npm run testnet -- libvirt --break`: one migration for each fault at each named step. Afterwards one host alone has the domain, no two
  * guests have run at once, and the guest finds its disks and memory as it wrote them.
  */
 

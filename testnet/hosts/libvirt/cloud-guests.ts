@@ -1,5 +1,5 @@
 /**
- * `npm run libvirt -- --cloud`: three guests that `virt-install --cloud-init` has made on the same base images move there and
+ * `npm run testnet -- libvirt --cloud`: three guests that `virt-install --cloud-init` has made on the same base images move there and
  * back while they work. The base images must travel once.
  *
  *     vda   NAME-root.qcow2 ─▶ box.qcow2 ─▶ cloud.qcow2 (compressed)     as Vagrant's boxes

@@ -1,4 +1,4 @@
-/** What `npm run libvirt` does without faults. Each journey throws at the first thing that does not hold. */
+/** What `npm run testnet -- libvirt` does without faults. Each journey throws at the first thing that does not hold. */
 
 import { deepStrictEqual, match, notDeepStrictEqual, ok, rejects, strictEqual } from "node:assert";
 import { chmod, mkdtemp, rm } from "node:fs/promises";

@@ -27,7 +27,7 @@ const run = promisify(execFile);
 export function libvirtLacks(release: Release = "12"): string | undefined {
   if (process.getuid?.() !== 0) return "root";
   if (spawnSync("unshare", ["--mount", "--net", "true"]).status !== 0) return "the right to mount";
-  return isUnpacked(release) ? undefined : "libvirt, which `npm run libvirt` unpacks";
+  return isUnpacked(release) ? undefined : "libvirt, which `npm run testnet -- libvirt` unpacks";
 }
 
 /** `holder`: the process that has the host's namespaces. `namespace`: its guests, which outlive libvirt, are found by it. */
@@ -185,13 +185,7 @@ export class LibvirtHosts {
     await mkdir(folder);
     const uuid = `${String(number).repeat(8)}-1111-4111-8111-111111111111`;
     const layers = [...(this.#isModular ? [MODULAR_FILES] : []), rootOf(release)].join(":");
-    const script = [
-      join(import.meta.dirname, "..", "..", "libvirt", "host.sh"),
-      folder,
-      uuid,
-      layers,
-      ...sharedFolders(),
-    ];
+    const script = [join(import.meta.dirname, "host.sh"), folder, uuid, layers, ...sharedFolders()];
     const network = this.#networkOf?.(name) ?? ["unshare", "--net"];
     const host: Host = { holder: this.#spawn(name, [...network, "unshare", "--mount", "--uts", ...script]) };
     this.#hosts.set(name, host);

@@ -1,5 +1,5 @@
 /**
- * `npm run libvirt`: a Linux that `virt-install` has made, with UEFI and a TPM, moves between two libvirt hosts while it works
+ * `npm run testnet -- libvirt`: a Linux that `virt-install` has made, with UEFI and a TPM, moves between two libvirt hosts while it works
  * and checks itself. See `--help` and testnet/README.md.
  */
 

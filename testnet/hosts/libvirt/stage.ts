@@ -1,4 +1,4 @@
-/** Two libvirt hosts with a daemon each, and a Linux that `virt-install` has made: what all runs of `npm run libvirt` share. */
+/** Two libvirt hosts with a daemon each, and a Linux that `virt-install` has made: what all runs of `npm run testnet -- libvirt` share. */
 
 import { hash } from "node:crypto";
 import { readFile } from "node:fs/promises";

@@ -1,5 +1,5 @@
 /**
- * The Linux guest of `npm run qemu`, but on QEMU without Sojourn, for comparison. The machine, the kernel and the
+ * The Linux guest of `npm run testnet -- qemu`, but on QEMU without Sojourn, for comparison. The machine, the kernel and the
  * workload are those of the `qemu` adapter, and QEMU opens the disks' files itself.
  */
 

@@ -1,4 +1,4 @@
-/** The command line options of `npm run qemu`. */
+/** The command line options of `npm run testnet -- qemu`. */
 
 import { Command, Option } from "commander";
 import { integer, size } from "../../../node/cli/arguments.ts";

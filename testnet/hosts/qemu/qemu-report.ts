@@ -1,4 +1,4 @@
-/** The output of `npm run qemu`: one line of JSON per migration for programs, a table for people. */
+/** The output of `npm run testnet -- qemu`: one line of JSON per migration for programs, a table for people. */
 
 import { formatDuration } from "../../../node/cli/format.ts";
 import { type Column, formatTable } from "../../../node/cli/output.ts";

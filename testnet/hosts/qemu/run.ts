@@ -1,5 +1,5 @@
 /**
- * `npm run qemu`: moves a real Linux with its memory and its disks between three daemons, while it works and checks
+ * `npm run testnet -- qemu`: moves a real Linux with its memory and its disks between three daemons, while it works and checks
  * itself. See `--help` and testnet/README.md.
  */
 

@@ -1,5 +1,5 @@
 /**
- * A Linux guest like the one of `npm run qemu`, moved by the same daemons. But its disks are files that all hosts
+ * A Linux guest like the one of `npm run testnet -- qemu`, moved by the same daemons. But its disks are files that all hosts
  * share, so they do not move. The comparison shows how much longer a guest pauses when its disks move with it.
  */
 

@@ -1,4 +1,4 @@
-/** Creates the domains of `npm run xen` on their first host, with Sojourn or from an xl configuration. */
+/** Creates the domains of `npm run testnet -- xen` on their first host, with Sojourn or from an xl configuration. */
 
 import { makeVolume } from "../nested-host.ts";
 import { bootDiskCommands, GUEST_GROUP, HVM_HARDWARE, KERNEL_ARGUMENTS } from "./guest-boot.ts";

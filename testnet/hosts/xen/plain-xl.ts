@@ -1,5 +1,5 @@
 /**
- * Migrates a domain like that of `npm run xen` with `xl migrate` alone, so that both pauses can be compared. The domain has
+ * Migrates a domain like that of `npm run testnet -- xen` with `xl migrate` alone, so that both pauses can be compared. The domain has
  * the same memory and the same work in it. Its two disks are files that both hosts have, and it only reads them.
  */
 

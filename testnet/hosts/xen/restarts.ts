@@ -1,5 +1,5 @@
 /**
- * `npm run xen -- --restart`: a domain restarts by itself, twice. First its host loses power. Then the next host's daemon and fuse
+ * `npm run testnet -- xen --restart`: a domain restarts by itself, twice. First its host loses power. Then the next host's daemon and fuse
  * stand still together, so that only Xen's watchdog can end the guest.
  */
 

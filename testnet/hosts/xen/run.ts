@@ -1,5 +1,5 @@
 /**
- * `npm run xen`: moves PVH and HVM domains with their memory and their disks between nested Xen hosts, while they work and
+ * `npm run testnet -- xen`: moves PVH and HVM domains with their memory and their disks between nested Xen hosts, while they work and
  * check themselves. See `--help` for the options, and testnet/hosts/xen/README.md for what it shows and what is missing.
  */
 

@@ -1,4 +1,4 @@
-/** Runs all steps of `npm run xen` with its domains, from their first boot to their last. */
+/** Runs all steps of `npm run testnet -- xen` with its domains, from their first boot to their last. */
 
 import type { Check } from "../../labs/tour/checks.ts";
 import { hopsOf } from "../../labs/tour/options.ts";
@@ -7,7 +7,6 @@ import { createNetwork } from "./network.ts";
 import { migrateWithXl } from "./plain-xl.ts";
 import { restarts } from "./restarts.ts";
 import { tryCopy } from "./trials.ts";
-import { upgradeHosts } from "./upgrade.ts";
 import { onVolumes } from "./volumes.ts";
 import type { XenCluster } from "./xen-cluster.ts";
 import { isJourney, type XenRunOptions } from "./xen-options.ts";
@@ -40,9 +39,7 @@ export async function tellStory(
     broken.at = to;
   }
   const cut = options.powerCut ? await powerCut(run, { options, from: broken.at }) : undefined;
-  const domains = runs.map(({ guest }) => guest.name);
-  const upgraded = options.upgrade ? await upgradeHosts(cluster, { domains, at: broken.at, say }) : undefined;
-  const at = cut?.at ?? upgraded?.at ?? broken.at;
+  const at = cut?.at ?? broken.at;
   if (options.try) broken.checks.push(...(await tryCopy(cluster, run, { at, say })));
   const restarted = options.restart ? await restarts(cluster, run, { at, say }) : undefined;
   const last = restarted?.at ?? at;
@@ -51,7 +48,7 @@ export async function tellStory(
   const to = cluster.hosts.find(({ name }) => name !== last)!.name;
   if (options.besideXl) say(`xl migrates a VM from ${last} to ${to}`);
   const plainXl = options.besideXl ? await migrateWithXl(cluster, { options, from: last, to }) : undefined;
-  const parts = [travelled, broken, cut, upgraded, restarted, finished];
+  const parts = [travelled, broken, cut, restarted, finished];
   const checks = [...begun, ...parts.flatMap((part) => part?.checks ?? [])];
   return { fsck: finished.fsck, checks, plainXl };
 }

@@ -1,5 +1,5 @@
 /**
- * `npm run xen -- --try`: a throw-away guest boots from a copy while the domain runs on another host. A second one loses
+ * `npm run testnet -- xen --try`: a throw-away guest boots from a copy while the domain runs on another host. A second one loses
  * its daemon. Neither may be heard on the network, or leave anything behind.
  */
 

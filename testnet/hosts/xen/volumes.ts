@@ -1,5 +1,5 @@
 /**
- * `npm run xen -- --volumes`: xl runs the guests on logical volumes. Sojourn takes them over while they write, and moves
+ * `npm run testnet -- xen --volumes`: xl runs the guests on logical volumes. Sojourn takes them over while they write, and moves
  * and replicates them into the other host's volume group. The first host makes thick volumes, and the second thin ones.
  */
 

@@ -1,4 +1,4 @@
-/** The command line options of `npm run xen`. */
+/** The command line options of `npm run testnet -- xen`. */
 
 import { Command, InvalidArgumentError, Option } from "commander";
 import { integer, size } from "../../../node/cli/arguments.ts";
@@ -33,7 +33,6 @@ export type XenRunOptions = VolumeOptions & {
   restart?: boolean;
   try?: boolean;
   hostReboot?: boolean;
-  upgrade?: boolean;
   besideXl?: boolean;
   /** Names of cases from `BREAKS` to run. If there are none, the domain makes its normal journey. */
   break: readonly string[];
@@ -118,7 +117,6 @@ export function parseXenOptions(argv: readonly string[]): XenRunOptions {
       "--host-reboot",
       "after the journey systemd reboots the hosts, one after the other; with --dom0 debian or mixed",
     )
-    .option("--upgrade", "after the journey the hosts are upgraded one after the other, while the VM runs")
     .option("--beside-xl", "at the end `xl migrate` alone moves a VM of the same size, to compare the pauses")
     .option("--keep", "leave the hosts running at the end, until Ctrl-C")
     .option("--json", "one JSON object per hop, then the summary");
@@ -180,17 +178,9 @@ export function isJourney(options: XenRunOptions): boolean {
 }
 
 /** Says which options exclude each other. Undefined if none do. */
-function conflictIn({
-  dom0,
-  type,
-  hostReboot,
-  upgrade,
-  powerCut,
-  ...options
-}: XenRunOptions): string | undefined {
+function conflictIn({ dom0, type, hostReboot, powerCut, ...options }: XenRunOptions): string | undefined {
   const isBroken = options.break.length > 0 || powerCut || options.restart || options.try;
-  if (dom0 === "minimal" && (hostReboot || upgrade))
-    return "--host-reboot and --upgrade need --dom0 debian or mixed: they use systemd and dpkg";
+  if (dom0 === "minimal" && hostReboot) return "--host-reboot needs --dom0 debian or mixed: it uses systemd";
   if (dom0 !== "debian" && options.maintain) return "--maintain needs --dom0 debian: it uses systemd";
   if (options.vlan && options.maintain) return "--vlan excludes --maintain: a reboot undoes the VLAN";
   if (dom0 !== "minimal" && isBroken)

@@ -1,5 +1,5 @@
 /**
- * Controls a domain of `npm run xen`: creates it on the first host, moves it from host to host, and checks it from
+ * Controls a domain of `npm run testnet -- xen`: creates it on the first host, moves it from host to host, and checks it from
  * outside.
  */
 

@@ -1,4 +1,4 @@
-/** A case of `npm run faults`, and its result. */
+/** A case of `npm run testnet -- faults`, and its result. */
 
 import type { FaultPoint } from "../../../node/errors/fault-points.ts";
 import type { Stage, Workload } from "./stage.ts";

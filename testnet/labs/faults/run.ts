@@ -1,5 +1,5 @@
 /**
- * `npm run faults`: causes every failure that can happen between two daemons, one case after the other, while a guest
+ * `npm run testnet -- faults`: causes every failure that can happen between two daemons, one case after the other, while a guest
  * works. A case passes if afterwards the domain runs on exactly one host, its guest finds every block and page as it
  * wrote it, and two more migrations succeed.
  */
@@ -168,7 +168,7 @@ function logsOf(log: Record<string, string>): string[] {
 }
 
 function replay(name: string): string {
-  return `again: npm run faults -- --only ${name}\n`;
+  return `again: npm run testnet -- faults --only ${name}\n`;
 }
 
 // Exit explicitly. Otherwise Node sometimes waits for ever for a socket that was reset while it connected.

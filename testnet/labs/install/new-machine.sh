@@ -1,9 +1,9 @@
 #!/usr/bin/env bash
-# Runs the README's commands and `npm run qemu` where there is only Debian's base system, Node, npm, and what the pages ask
+# Runs the README's commands and `npm run testnet -- qemu` where there is only Debian's base system, Node, npm, and what the pages ask
 # for. So a program or library that developers' machines happen to have is noticed when it is missing.
 #
 #     bash testnet/labs/install/new-machine.sh                            all of them, in this machine's release of Debian
-#     bash testnet/labs/install/new-machine.sh trixie "npm run qemu"      one of them, in another release
+#     bash testnet/labs/install/new-machine.sh trixie "npm run testnet -- qemu"      one of them, in another release
 #
 # Needs root and debootstrap. The new system is a folder, which is removed afterwards; KEEP=FOLDER keeps it there for the
 # next run. Its packages come from where this machine gets them.
@@ -13,7 +13,7 @@ cd "$(dirname "$0")/../../.."
 RELEASE=${1:-$(. /etc/os-release && echo "$VERSION_CODENAME")}
 shift || true
 [ "${INSIDE-}" ] || exec env INSIDE=1 unshare --mount --pid --fork --kill-child bash "$0" "$RELEASE" "$@"
-[ $# -gt 0 ] || set -- "npm run tour" "npm test" "npm run qemu"
+[ $# -gt 0 ] || set -- "npm run tour" "npm test" "npm run testnet -- qemu"
 
 ROOT=${KEEP:-$(mktemp -d)}
 [ -n "${KEEP-}" ] || trap 'umount -l "$ROOT"/{proc,sys,dev,tmp}; rm -rf --one-file-system "$ROOT"' EXIT
@@ -40,7 +40,7 @@ cp -rLT /etc/ssl/certs "$ROOT/etc/ssl/certs"
 cp /etc/resolv.conf /etc/hosts "$ROOT/etc/"
 
 run() { chroot "$ROOT" env -i PATH=/usr/sbin:/usr/bin:/sbin:/bin HOME=/srv/user LANG=C.UTF-8 CI="${CI-}" "$@"; }
-# Packages that testnet/README.md asks for before `npm run qemu`.
+# Packages that testnet/README.md asks for before `npm run testnet -- qemu`.
 run sh -c 'apt-get update -qq && apt-get install -y -qq --no-install-recommends gcc libc6-dev e2fsprogs' >/dev/null 2>&1
 run sh -c 'id user >/dev/null 2>&1 || useradd --create-home --home-dir /srv/user user'
 rm -rf "$ROOT/srv/user/sojourn"

@@ -1,5 +1,5 @@
 /**
- * The guest of the journey: the Linux of `npm run libvirt`, which writes to its disks and its memory and checks them,
+ * The guest of the journey: the Linux of `npm run testnet -- libvirt`, which writes to its disks and its memory and checks them,
  * with a fixed address and an echo server. As with a cloud image, its root disk is an overlay on a shared base image.
  */
 

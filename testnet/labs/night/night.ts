@@ -17,7 +17,7 @@ import { FAULTS, setStage } from "./faults.ts";
 import { DISK_BYTES, startLibvirtGuest, startTestGuest, type Vm, verifyAll } from "./guests.ts";
 import { HOST_NAMES, Lab, type LabOptions } from "./lab.ts";
 
-const PARTS = ["reboots", ...Object.keys(FAULTS)];
+export const PARTS = ["reboots", ...Object.keys(FAULTS)];
 const NIGHT_OPTIONS = `[${PARTS.join("|")} ...] [--hosts 6] [--vms 30] [--libvirt 3]`;
 
 const NETWORK = "office";

@@ -1,4 +1,4 @@
-/** The hosts of `npm run points` as two daemons of this machine. */
+/** The hosts of `npm run testnet -- points` as two daemons of this machine. */
 
 import { execFile } from "node:child_process";
 import { join } from "node:path";

@@ -1,4 +1,4 @@
-/** `npm run points`: many points under a writer that checks itself, with kills and cut links at every named step. */
+/** `npm run testnet -- points`: many points under a writer that checks itself, with kills and cut links at every named step. */
 
 import { Command, Option } from "commander";
 import { integer } from "../../../node/cli/arguments.ts";

@@ -1,4 +1,4 @@
-/** The two hosts of `npm run points`, and what a run does to them. They are daemons of this machine, or nested Xen hosts. */
+/** The two hosts of `npm run testnet -- points`, and what a run does to them. They are daemons of this machine, or nested Xen hosts. */
 
 import type { FaultPoint } from "../../../node/errors/fault-points.ts";
 import type { ClusterHost } from "../../harness/cluster.ts";

@@ -1,4 +1,4 @@
-/** The hosts of `npm run points` as two nested Xen hosts. */
+/** The hosts of `npm run testnet -- points` as two nested Xen hosts. */
 
 import { writeFile } from "node:fs/promises";
 import { basename, join } from "node:path";

@@ -1,4 +1,4 @@
-/** `npm run week`: an operator's week on three real daemons, drawn by a seed and compared with a model. */
+/** `npm run testnet -- week`: an operator's week on three real daemons, drawn by a seed and compared with a model. */
 
 import { setMaxListeners } from "node:events";
 import { readFileSync } from "node:fs";

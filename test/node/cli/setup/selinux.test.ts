@@ -1,6 +1,6 @@
 /**
  * Tests `setup --libvirt` and `doctor` on a host with SELinux. The host is a folder, and SELinux's tools are stand-ins.
- * `npm run kvm -- --selinux` has the real ones.
+ * `npm run testnet -- kvm --selinux` has the real ones.
  */
 
 import {

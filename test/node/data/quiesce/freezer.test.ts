@@ -1,4 +1,4 @@
-/** Tests the freezer with an agent on a socket that behaves like qemu-guest-agent. `npm run points` has the real one. */
+/** Tests the freezer with an agent on a socket that behaves like qemu-guest-agent. `npm run testnet -- points` has the real one. */
 
 import { existsSync, mkdirSync, mkdtempSync, rmSync, writeFileSync } from "node:fs";
 import { createServer, type Server, type Socket } from "node:net";

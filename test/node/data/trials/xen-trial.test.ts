@@ -1,4 +1,4 @@
-/** The parts of a trial on Xen that need no Xen. `npm run xen -- --try` runs the whole. */
+/** The parts of a trial on Xen that need no Xen. `npm run testnet -- xen --try` runs the whole. */
 
 import { spawn } from "node:child_process";
 import { randomUUID } from "node:crypto";

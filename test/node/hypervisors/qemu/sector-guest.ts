@@ -9,7 +9,7 @@ import { isInstalled } from "../../../../testnet/harness/is-installed.ts";
 import { assembleSector } from "../../../../testnet/hosts/qemu/boot-sector.ts";
 
 const SOURCE = join(import.meta.dirname, "boot-sector.S");
-/** The path at which `npm run qemu` has unpacked QEMU, if someone has run it. */
+/** The path at which `npm run testnet -- qemu` has unpacked QEMU, if someone has run it. */
 const UNPACKED = join(import.meta.dirname, "../../../..", ".cache", "qemu", "qemu-system-x86_64");
 const MAJOR_MIN = 9;
 /** The memory of the guest. SeaBIOS and the guest's own 256 KiB are in use; the rest is zero. */

@@ -1,4 +1,4 @@
-/** Takes over a running guest from a stand-in for xl. `npm run xen -- --volumes` does it on Xen. */
+/** Takes over a running guest from a stand-in for xl. `npm run testnet -- xen --volumes` does it on Xen. */
 
 import { spawn } from "node:child_process";
 import { closeSync, mkdirSync, openSync, readFileSync, rmSync, writeFileSync } from "node:fs";

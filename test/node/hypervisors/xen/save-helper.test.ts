@@ -1,4 +1,4 @@
-/** Runs our save helper between stand-ins for xl and libxc. Every migration of `npm run xen` runs it on Xen. */
+/** Runs our save helper between stand-ins for xl and libxc. Every migration of `npm run testnet -- xen` runs it on Xen. */
 
 import { execFileSync } from "node:child_process";
 import { mkdtempSync, readFileSync, rmSync, symlinkSync, writeFileSync } from "node:fs";

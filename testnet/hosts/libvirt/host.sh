@@ -1,6 +1,6 @@
 #!/bin/bash
 # Becomes a libvirt host of its own on this machine:  unshare --mount --net --uts host.sh FOLDER UUID PACKAGES SHARED...
-# Its root is PACKAGES (../hosts/libvirt/host-root.ts), with this machine's folders SHARED in it. What it writes is in memory, and ends with it.
+# Its root is PACKAGES (host-root.ts), with this machine's folders SHARED in it. What it writes is in memory, and ends with it.
 set -e
 folder=$1 uuid=$2 packages=$3 root=$1/root
 shift 3
