@@ -1,6 +1,5 @@
 import { availableParallelism } from "node:os";
 import { defineConfig } from "vitest/config";
-import { LEAVES_TO_GATE, notLeftToGate } from "./test/runner/allowed-skips.ts";
 import { FileReport } from "./test/runner/file-report.ts";
 import { LongestFirst } from "./test/runner/longest-first.ts";
 import { projects } from "./test/runner/projects.ts";
@@ -12,7 +11,6 @@ export default defineConfig({
     globalSetup: ["test/runner/bundle.ts"],
     sequence: { sequencer: LongestFirst },
     ...(process.env.SOJOURN_NO_SKIPS === "1" && { reporters: ["default", new FileReport()] }),
-    ...(LEAVES_TO_GATE && { testNamePattern: notLeftToGate() }),
     projects: projects().map((project) => ({
       test: {
         ...project,
@@ -23,6 +21,7 @@ export default defineConfig({
         expect: { poll: { timeout: 60_000, interval: project.name.startsWith("long") ? 200 : 50 } },
         setupFiles: [
           "test/runner/cpu-time.ts",
+          "test/runner/daemon-starts.ts",
           "test/runner/last-words.ts",
           ...(project.isolate ? [] : ["test/runner/shared-process.ts"]),
         ],

@@ -43,19 +43,10 @@ prepare() {
   done
 }
 
-# The runs after this start many daemons, and a bundle starts three times as fast as the sources.
+# For labs that start many daemons: a bundle starts three times as fast as the sources.
 bundle() {
   SOJOURN_DIST=.cache/bundle npm run build
   export SOJOURN_BUNDLE="$PWD/.cache/bundle"
-}
-
-# `judge_speed SECONDS` takes the time of `npm test`. A whole run takes about 20 times as long, so above 190 s it may miss
-# its 70 minutes. Set SOJOURN_SLOW_MACHINE to 0 or 1 to decide yourself.
-judge_speed() {
-  export SOJOURN_SLOW_MACHINE=${SOJOURN_SLOW_MACHINE:-$(($1 > 190))}
-  if [ "$SOJOURN_SLOW_MACHINE" = 1 ]; then
-    summary+=("         a slow machine: the tests in test/runner/slow-machine.ts are left to the release gate")
-  fi
 }
 
 # `step COMMAND…` runs a command, and notes its time for the summary.
@@ -64,8 +55,7 @@ step() {
   running="$*"
   echo "== $running"
   "$@"
-  step_seconds=$((SECONDS - begun))
-  summary+=("$(printf '%5d s  %s' "$step_seconds" "$running")")
+  summary+=("$(printf '%5d s  %s' "$((SECONDS - begun))" "$running")")
   running=
 }
 

@@ -4,7 +4,6 @@ import { afterEach, beforeEach, describe, expect, test } from "vitest";
 import { BlockBitmap } from "../../protocol/block-bitmap.ts";
 import { NOBODY } from "../../protocol/recovery.ts";
 import { FAILURES_PER_DOMAIN_MAX } from "../../storage/metadata/failure-repository.ts";
-import { FORECASTS_MAX } from "../../storage/metadata/forecast-repository.ts";
 import { BITMAP_CHUNK_SIZE } from "../../storage/metadata/generation-repository.ts";
 import type { JournalEntry } from "../../storage/metadata/journal-records.ts";
 import type { Metadata } from "../../storage/metadata/metadata.ts";
@@ -66,20 +65,6 @@ export function metadataContract(title: string, make: () => Promise<Metadata>): 
       expect(await metadata.waiting.list()).toEqual([first, last]);
       await metadata.waiting.remove("z", SYNC);
       expect(await metadata.waiting.list()).toEqual([last]);
-    });
-
-    test("the newest records for forecasts are kept, the oldest of them first, and a record can be replaced", async () => {
-      const { forecasts } = metadata;
-      const link = (number: number) => {
-        return { kind: "link", id: "b", to: "b", atMs: number, sent: { ms: 1, bytes: number } } as const;
-      };
-      for (let number = 1; number <= FORECASTS_MAX + 2; number++) await forecasts.put(link(number));
-      await forecasts.put({ ...link(7), sent: { ms: 9, bytes: 9 } });
-      const records = await forecasts.list();
-      expect(records).toHaveLength(FORECASTS_MAX);
-      expect(records[0]).toEqual(link(3));
-      expect(records[4]).toEqual({ ...link(7), sent: { ms: 9, bytes: 9 } });
-      expect(await metadata.verify()).toEqual([]);
     });
 
     test("after the metadata store is closed, every call fails with METADATA_CLOSED", async () => {

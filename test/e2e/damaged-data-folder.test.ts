@@ -1,5 +1,5 @@
 /**
- * Damages each file of a host's data folder in turn, while the daemon is down and no other host can help. Then the daemon
+ * Damages the files of a host's data folder in turn, while the daemon is down and no other host can help. Then the daemon
  * must refuse to start, or a backup must fail with a reason, or have the right data.
  */
 
@@ -11,6 +11,7 @@ import { Cluster, type ClusterHost } from "../../testnet/harness/cluster.ts";
 import { until } from "../../testnet/harness/waiting.ts";
 import { filesBelow, HARMS, harm, putBack } from "../harms.ts";
 import { flipBit } from "../rot.ts";
+import { variants } from "../seeded.ts";
 import { forSeeds } from "../storage/random.ts";
 import { createDomain, sha256, sojourn, vbdPath } from "./hosts.ts";
 
@@ -43,31 +44,40 @@ beforeAll(async () => {
 });
 afterAll(() => cluster?.stop());
 
-test("a flipped bit, a zeroed sector or a lost end of any file is found, or harmless", async () => {
-  await beta.stop();
-  const { metadata } = hostPaths(beta.dataDir);
-  const journal = join(cluster.folder, "journal");
-  cpSync(metadata, journal, { recursive: true });
-  const files = filesBelow(beta.dataDir).filter((path) => path !== beta.logPath);
-  await forSeeds(1, async (random) => {
-    for (const path of files) {
-      const [sound, kind] = [readFileSync(path), random.pick(HARMS)];
-      const what = `${kind} ${relative(beta.dataDir, path)}`;
-      harm(path, kind, random);
-      const { hash = truth, stderr } = await beta
-        .start()
-        .then(backUp, (error: Error) => ({ hash: truth, stderr: error.message }));
-      expect(hash, what).toBe(truth);
-      expect(stderr, what).not.toMatch(/INTERNAL|\n\s+at /);
-      await beta.stop();
-      rmSync(metadata, { recursive: true });
-      cpSync(journal, metadata, { recursive: true });
-      putBack(path, sound);
-    }
-  });
-  await beta.start();
-  expect(await backUp()).toMatchObject({ hash: truth });
-}, 600_000);
+/** Each file costs a start of the daemon, so one test takes only a share of them. */
+const SHARES = [1, 2, 3, 4, 5, 6];
+
+test.each(variants(SHARES))(
+  "a flipped bit, a zeroed sector or a lost end of a file is found, or harmless: share %i",
+  async (share) => {
+    await beta.stop();
+    const { metadata } = hostPaths(beta.dataDir);
+    const journal = join(cluster.folder, "journal");
+    cpSync(metadata, journal, { recursive: true });
+    const files = filesBelow(beta.dataDir)
+      .filter((path) => path !== beta.logPath)
+      .filter((_, index) => index % SHARES.length === share - 1);
+    await forSeeds(1, async (random) => {
+      for (const path of files) {
+        const [sound, kind] = [readFileSync(path), random.pick(HARMS)];
+        const what = `${kind} ${relative(beta.dataDir, path)}`;
+        harm(path, kind, random);
+        const { hash = truth, stderr } = await beta
+          .start()
+          .then(backUp, (error: Error) => ({ hash: truth, stderr: error.message }));
+        expect(hash, what).toBe(truth);
+        expect(stderr, what).not.toMatch(/INTERNAL|\n\s+at /);
+        await beta.stop();
+        rmSync(metadata, { recursive: true });
+        cpSync(journal, metadata, { recursive: true });
+        putBack(path, sound);
+      }
+    });
+    await beta.start();
+    expect(await backUp()).toMatchObject({ hash: truth });
+  },
+  600_000,
+);
 
 test("a backup and a restore name the damage of a replica", async () => {
   const path = await vbdPath(beta, "web");

@@ -4,6 +4,7 @@ import { afterAll, beforeAll, describe, expect, onTestFinished, test } from "vit
 import { LibvirtConnections } from "../../node/hypervisors/libvirt/connections.ts";
 import { Libvirt } from "../../node/hypervisors/libvirt/libvirt.ts";
 import { until } from "../../testnet/harness/waiting.ts";
+import { variants } from "../seeded.ts";
 import { type Disk, LACK, type Stage, type Stall, stallAt, startStage, Vm } from "./libvirt-disk-stage.ts";
 
 const RAW: Disk = { name: "sda", bus: "scsi", format: "raw" };
@@ -129,37 +130,34 @@ describe.skipIf(LACK !== undefined)(
       await expectWorking(vm);
     });
 
-    test.each([
-      { what: "nothing", commands: (): string[] => [] },
-      {
-        what: "a copy and a resize",
-        commands: ({ name }: Vm) => [
-          `blockcopy ${name} sdb ${newPath()} --transient-job --wait --pivot`,
-          `blockresize ${name} sda 32M`,
-        ],
-      },
-    ])(
-      "does $what during a pass over uncached disks, and the point has every write",
-      async ({ commands }) => {
-        const vm = await newVm(
-          [RAW, IMAGE].map((disk) => ({ ...disk, size: "24M", driver: "cache='none'" })),
-        );
-        // This is more than a first point leaves for its snapshot.
-        await vm.io("write -P 99 4M 18M", "flush");
-        const pass = await inPoint(vm);
-        await expectWorking(vm);
-        for (const command of commands(vm)) await vm.virsh(command);
-        await vm.write();
-        await pass.release();
-        await until("a point", async () => (await vm.host.call("points", { domain: vm.name }))[0]?.point);
-        const { vbdFiles = [] } = await stage.beta.call("show", { domain: vm.name });
-        const copies = vbdFiles.map(({ path }) => path);
-        expect(copies).toHaveLength(2);
-        await vm.expectWrites(copies, stage.beta);
-        for (const path of copies)
-          await stage.libvirt.run("beta", "qemu-io", "-r", "-U", "-c", "read -P 99 4M 18M", path);
-      },
-    );
+    test.each(
+      variants([
+        {
+          what: "a copy and a resize",
+          commands: ({ name }: Vm) => [
+            `blockcopy ${name} sdb ${newPath()} --transient-job --wait --pivot`,
+            `blockresize ${name} sda 32M`,
+          ],
+        },
+        { what: "nothing", commands: (): string[] => [] },
+      ]),
+    )("does $what during a pass over uncached disks, and the point has every write", async ({ commands }) => {
+      const vm = await newVm([RAW, IMAGE].map((disk) => ({ ...disk, size: "24M", driver: "cache='none'" })));
+      // This is more than a first point leaves for its snapshot.
+      await vm.io("write -P 99 4M 18M", "flush");
+      const pass = await inPoint(vm);
+      await expectWorking(vm);
+      for (const command of commands(vm)) await vm.virsh(command);
+      await vm.write();
+      await pass.release();
+      await until("a point", async () => (await vm.host.call("points", { domain: vm.name }))[0]?.point);
+      const { vbdFiles = [] } = await stage.beta.call("show", { domain: vm.name });
+      const copies = vbdFiles.map(({ path }) => path);
+      expect(copies).toHaveLength(2);
+      await vm.expectWrites(copies, stage.beta);
+      for (const path of copies)
+        await stage.libvirt.run("beta", "qemu-io", "-r", "-U", "-c", "read -P 99 4M 18M", path);
+    });
 
     test("does not crash libvirtd with a refused backup while other commands reach QEMU", async () => {
       const vm = await newVm([RAW]);
@@ -317,7 +315,7 @@ describe.skipIf(LACK !== undefined)(
       await expectWorking(vm);
     });
 
-    test.each([RAW, IMAGE])("detaches a $format disk during a point", async (disk) => {
+    test.each(variants([RAW, IMAGE]))("detaches a $format disk during a point", async (disk) => {
       const vm = await newVm([RAW, IMAGE]);
       const point = await inPoint(vm);
       await vm.write();
@@ -329,7 +327,7 @@ describe.skipIf(LACK !== undefined)(
       await expectWorking(vm);
     });
 
-    test.each([RAW, IMAGE])(
+    test.each(variants([IMAGE, RAW]))(
       "loses no write to a $format disk that is attached again during a migration",
       async (disk) => {
         const vm = await newVm([RAW, IMAGE]);
@@ -350,7 +348,7 @@ describe.skipIf(LACK !== undefined)(
       },
     );
 
-    test.each([RAW, IMAGE])("finishes a job on a $format disk that began first", async (disk) => {
+    test.each(variants([IMAGE, RAW]))("finishes a job on a $format disk that began first", async (disk) => {
       const vm = await newVm([disk]);
       const backUp = () => vm.sojourn("backup", vm.name, "--to", newPath());
       await beginBackup(vm, disk);

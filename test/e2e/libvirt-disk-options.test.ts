@@ -1,6 +1,7 @@
 /** Takes each setting of a libvirt disk that reaches QEMU through `create`, a recovery point, a migration and a start. */
 
 import { afterAll, beforeAll, describe, expect, test } from "vitest";
+import { variants } from "../seeded.ts";
 import { type Disk, LACK, type Stage, stallAt, startStage, Vm } from "./libvirt-disk-stage.ts";
 
 const IOTUNE = "<iotune><total_iops_sec>5000</total_iops_sec><group_name>slow</group_name></iotune>";
@@ -66,39 +67,42 @@ describe.skipIf(LACK !== undefined)(
     });
     afterAll(() => stage?.stop());
 
-    test.each(["raw", "qcow2"])("are kept for %s, and so are the guest's writes", async (format) => {
-      const { alpha, beta } = stage;
-      const vm = new Vm(stage, format, disksOf(format));
-      await vm.start();
-      const settings = await settingsOf(vm);
-      const expectUnchanged = async (): Promise<void> => {
-        await vm.untilRestored();
-        expect(await settingsOf(vm)).toEqual(settings);
+    test.each(variants(["qcow2", "raw"]))(
+      "are kept for %s, and so are the guest's writes",
+      async (format) => {
+        const { alpha, beta } = stage;
+        const vm = new Vm(stage, format, disksOf(format));
+        await vm.start();
+        const settings = await settingsOf(vm);
+        const expectUnchanged = async (): Promise<void> => {
+          await vm.untilRestored();
+          expect(await settingsOf(vm)).toEqual(settings);
+          await vm.write();
+          await vm.expectWrites();
+        };
+        await vm.register();
+        await expectUnchanged();
+
+        await alpha.call("protect", { domain: vm.name, host: "beta", everyMs: 3_600_000 });
+        await vm.expectReplica(beta);
+        await expectUnchanged();
+
+        const stall = await stallAt(alpha, "source-memory-copy");
+        const moved = vm.migrate(beta);
+        await Promise.race([stall.reached(), moved]);
         await vm.write();
-        await vm.expectWrites();
-      };
-      await vm.register();
-      await expectUnchanged();
+        // vdd ignores discards, also on our export.
+        const discard = 'qemu-io -d /machine/peripheral/ua-vdd/virtio-backend "discard 0 1M"';
+        await vm.virsh(`qemu-monitor-command ${vm.name} --hmp '${discard}'`);
+        await stall.release();
+        await moved;
+        await expectUnchanged();
 
-      await alpha.call("protect", { domain: vm.name, host: "beta", everyMs: 3_600_000 });
-      await vm.expectReplica(beta);
-      await expectUnchanged();
-
-      const stall = await stallAt(alpha, "source-memory-copy");
-      const moved = vm.migrate(beta);
-      await Promise.race([stall.reached(), moved]);
-      await vm.write();
-      // vdd ignores discards, also on our export.
-      const discard = 'qemu-io -d /machine/peripheral/ua-vdd/virtio-backend "discard 0 1M"';
-      await vm.virsh(`qemu-monitor-command ${vm.name} --hmp '${discard}'`);
-      await stall.release();
-      await moved;
-      await expectUnchanged();
-
-      await beta.call("destroy", { domain: vm.name });
-      await beta.call("start", { domain: vm.name });
-      await expectUnchanged();
-      await beta.call("destroy", { domain: vm.name });
-    });
+        await beta.call("destroy", { domain: vm.name });
+        await beta.call("start", { domain: vm.name });
+        await expectUnchanged();
+        await beta.call("destroy", { domain: vm.name });
+      },
+    );
   },
 );

@@ -10,6 +10,7 @@ import { Cluster, type ClusterHost } from "../../testnet/harness/cluster.ts";
 import { commandLine } from "../../testnet/harness/executable.ts";
 import { until } from "../../testnet/harness/waiting.ts";
 import { LibvirtHosts, libvirtLacks } from "../../testnet/hosts/libvirt/libvirt-hosts.ts";
+import { variants } from "../seeded.ts";
 import { stallAt } from "./libvirt-disk-stage.ts";
 
 const LACK = libvirtLacks();
@@ -301,7 +302,7 @@ describe.skipIf(LACK !== undefined)(
       );
     });
 
-    it.each(["raw", "qcow2"])(
+    it.each(variants(["qcow2", "raw"]))(
       "is replicated through external snapshots of a %s disk, and their commit",
       async (format) => {
         const layers = [layersOn(alpha), layersOn(beta)];
@@ -325,7 +326,7 @@ describe.skipIf(LACK !== undefined)(
       },
     );
 
-    it.each(["raw", "qcow2"])(
+    it.each(variants(["qcow2", "raw"]))(
       "returns by changed blocks after a snapshot of a %s disk, and after its commit",
       async (format) => {
         await create(`moved-${format}`, format);
@@ -343,7 +344,7 @@ describe.skipIf(LACK !== undefined)(
       },
     );
 
-    it.each(["raw", "qcow2"])(
+    it.each(variants(["raw", "qcow2"]))(
       "gets the writes above a snapshot of a %s disk back when a restore is undone",
       async (format) => {
         await create(`restored-${format}`, format);
@@ -360,7 +361,7 @@ describe.skipIf(LACK !== undefined)(
       },
     );
 
-    it.each([0, 1])(
+    it.each(variants([1, 0]))(
       "is saved with a checkpoint in file %i of its chain, and moves when that is deleted",
       async (depth) => {
         await create(`checkpoint-${depth}`, "qcow2");

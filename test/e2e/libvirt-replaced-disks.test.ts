@@ -12,6 +12,7 @@ import { commandLine } from "../../testnet/harness/executable.ts";
 import { until } from "../../testnet/harness/waiting.ts";
 import { IMAGES } from "../../testnet/hosts/libvirt/install.ts";
 import { LibvirtHosts, libvirtLacks } from "../../testnet/hosts/libvirt/libvirt-hosts.ts";
+import { variants } from "../seeded.ts";
 
 const LACK = libvirtLacks();
 const PATIENCE_MS = 300_000;
@@ -150,10 +151,13 @@ describe.skipIf(LACK !== undefined)(
     }
 
     it.each([
-      ["raw", "mv"],
-      ["qcow2", "mv"],
+      // `cp` keeps the file, and the others give the path another one.
       ["raw", "cp"],
-      ["qcow2", "ln -sf"],
+      ...variants<[string, string]>([
+        ["qcow2", "mv"],
+        ["raw", "mv"],
+        ["qcow2", "ln -sf"],
+      ]),
     ])(
       "a %s disk that `%s` replaces between two boots is backed up, replicated and migrated",
       async (as, command) => {
@@ -281,11 +285,13 @@ describe.skipIf(LACK !== undefined)(
       expect(await replicated(0)).toEqual([NEXT, WRITTEN]);
     });
 
-    it.each([
-      ["raw", "renamed over", (): string => `mv ${next} ${disk}`],
-      ["qcow2", "deleted", (): string => `rm ${disk}`],
-      ["qcow2", "renamed", (): string => `mv ${disk} ${disk}-old; mv ${next} ${disk}`],
-    ])("a running guest keeps a %s disk that is %s, and the remedy saves it", async (as, _how, script) => {
+    it.each(
+      variants([
+        ["raw", "renamed over", (): string => `mv ${next} ${disk}`],
+        ["qcow2", "deleted", (): string => `rm ${disk}`],
+        ["qcow2", "renamed", (): string => `mv ${disk} ${disk}-old; mv ${next} ${disk}`],
+      ]),
+    )("a running guest keeps a %s disk that is %s, and the remedy saves it", async (as, _how, script) => {
       await create(as);
       await sh(script());
       await expect(migrate()).rejects.toMatchObject({ code: "VBD_REPLACED" });
@@ -296,7 +302,7 @@ describe.skipIf(LACK !== undefined)(
       expect(await bytesOn(beta)).toEqual([FIRST, WRITTEN]);
     });
 
-    it.each(["raw", "qcow2"])(
+    it.each(variants(["qcow2", "raw"]))(
       "a guest keeps a %s disk that is renamed over during a point, also if the daemon dies",
       async (as) => {
         await create(as);

@@ -1,5 +1,5 @@
 /**
- * Tests faults during the migration of a QEMU domain: its QEMU or a daemon is killed at every step, a disk is full,
+ * Tests faults during the migration of a QEMU domain: its QEMU or a daemon is killed at a step, a disk is full,
  * or a disk was resized.
  */
 
@@ -14,6 +14,7 @@ import { isRunning } from "../../testnet/harness/processes.ts";
 import { until, within } from "../../testnet/harness/waiting.ts";
 import { FaultLog } from "../../testnet/labs/faults/stage.ts";
 import { mayMount } from "../privileges.ts";
+import { variants } from "../seeded.ts";
 import { CAN_RUN_QEMU, SectorStage, VBD_BYTES } from "./sector-stage.ts";
 
 type HostName = "alpha" | "beta";
@@ -23,55 +24,77 @@ type HostName = "alpha" | "beta";
  */
 type End = Partial<Record<HostName, "running" | "crashed">>;
 
+/** The points between the handover and the guest's first instruction at the destination. */
+const BEFORE_IT_RUNS: FaultPoint[] = ["destination-handover-received", "destination-owner-persisted"];
+
+/** Draws one of the points at which a kill has the same result. */
+function oneOf<const Result>(points: readonly FaultPoint[], result: Result): [FaultPoint, Result][] {
+  return variants(points).map((point) => [point, result]);
+}
+
 /**
  * The points of a migration at which a test kills a QEMU, each with the allowed results. The test kills the QEMU on
  * the host that has reached the point. While the domain is frozen, two results are allowed, because the last part of
  * its memory may or may not have been sent before the kill.
  */
-const KILLS: Partial<Record<FaultPoint, End>> = {
-  "source-precopy": { alpha: "crashed" },
-  "source-memory-copy": { alpha: "crashed" },
-  "source-freezing": { alpha: "crashed", beta: "running" },
-  "source-frozen": { alpha: "crashed", beta: "running" },
-  "source-before-handover-persist": { beta: "running" },
-  "source-after-handover-persist": { beta: "running" },
-  "source-handover-sent": { beta: "running" },
-  "destination-before-prepared-persist": { alpha: "running", beta: "running" },
-  "destination-after-prepared-persist": { alpha: "running", beta: "running" },
-  "destination-handover-received": { beta: "crashed" },
-  "destination-owner-persisted": { beta: "crashed" },
-  "destination-resumed": { beta: "crashed" },
-  "source-postcopy": { beta: "crashed" },
-  "destination-postcopy": { beta: "crashed" },
-};
-
-/** The points between the handover and the guest's first instruction at the destination. */
-const BEFORE_IT_RUNS: FaultPoint[] = ["destination-handover-received", "destination-owner-persisted"];
+const KILLS: [FaultPoint, End][] = [
+  ...variants<[FaultPoint, End]>([
+    ["source-memory-copy", { alpha: "crashed" }],
+    ["source-precopy", { alpha: "crashed" }],
+    ["source-freezing", { alpha: "crashed", beta: "running" }],
+    ["source-frozen", { alpha: "crashed", beta: "running" }],
+  ]),
+  ...oneOf(["source-before-handover-persist", "source-after-handover-persist", "source-handover-sent"], {
+    beta: "running",
+  }),
+  ...oneOf(["destination-before-prepared-persist", "destination-after-prepared-persist"], {
+    alpha: "running",
+    beta: "running",
+  }),
+  ...oneOf(BEFORE_IT_RUNS, { beta: "crashed" }),
+  ...oneOf(["destination-postcopy", "destination-resumed", "source-postcopy"], { beta: "crashed" }),
+];
 
 /**
  * The points at which a test kills both processes of a daemon, each with the host on which the domain must run
  * afterwards. The killed daemon is that of the host that has reached the point.
  */
-const DAEMON_KILLS: Partial<Record<FaultPoint, HostName>> = {
-  "source-precopy": "alpha",
-  "source-memory-copy": "alpha",
-  "source-freezing": "alpha",
-  "source-frozen": "alpha",
-  "source-before-handover-persist": "alpha",
-  "source-after-handover-persist": "beta",
-  "source-handover-sent": "beta",
-  "source-resumed": "beta",
-  "source-postcopy": "beta",
-  "source-completed": "beta",
-  "destination-receiving": "beta",
-  "destination-before-prepared-persist": "beta",
-  "destination-after-prepared-persist": "beta",
-  "destination-handover-received": "beta",
-  "destination-owner-persisted": "beta",
-  "destination-resumed": "beta",
-  "destination-postcopy": "beta",
-  "destination-before-synchronised-persist": "beta",
-};
+const DAEMON_KILLS: [FaultPoint, HostName][] = [
+  ...oneOf(
+    [
+      "source-frozen",
+      "source-precopy",
+      "source-memory-copy",
+      "source-freezing",
+      "source-before-handover-persist",
+    ],
+    "alpha",
+  ),
+  ...oneOf(
+    [
+      "source-after-handover-persist",
+      "source-handover-sent",
+      "source-resumed",
+      "source-postcopy",
+      "source-completed",
+    ],
+    "beta",
+  ),
+  ...oneOf(
+    ["destination-after-prepared-persist", "destination-receiving", "destination-before-prepared-persist"],
+    "beta",
+  ),
+  ...oneOf(
+    [
+      "destination-postcopy",
+      "destination-handover-received",
+      "destination-owner-persisted",
+      "destination-resumed",
+      "destination-before-synchronised-persist",
+    ],
+    "beta",
+  ),
+];
 
 /**
  * The guest writes the same blocks again and again. With this setting, a block that was written again after it was
@@ -107,7 +130,7 @@ describe.skipIf(!CAN_RUN_QEMU)("faults during the migration of a QEMU domain", (
     await until("its QEMU is gone", () => (isRunning(pid) ? undefined : true));
   }
 
-  for (const [point, end] of Object.entries(KILLS) as [FaultPoint, End][]) {
+  for (const [point, end] of KILLS) {
     // In post-copy, the guest already runs at the destination, so kill the QEMU there.
     const killed = point.startsWith("source") && point !== "source-postcopy" ? "alpha" : "beta";
     const words = Object.entries(end).map(([at, state]) => `${state} at ${at}`);
@@ -142,7 +165,7 @@ describe.skipIf(!CAN_RUN_QEMU)("faults during the migration of a QEMU domain", (
     expect(stage.guestOn(stage.alpha)).toBe(guest);
   });
 
-  test.each(Object.entries(DAEMON_KILLS) as [FaultPoint, HostName][])(
+  test.each(DAEMON_KILLS)(
     "a domain whose daemon is killed at %s runs on at %s, and nowhere else",
     async (point, at) => {
       const victim = point.startsWith("source") ? stage.alpha : stage.beta;

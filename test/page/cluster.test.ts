@@ -5,6 +5,7 @@ import { makePage } from "../../node/page/make.ts";
 import { barriersOf, LACKING, type Tab, Visitors } from "../../testnet/harness/browser.ts";
 import { Cluster, type ClusterHost } from "../../testnet/harness/cluster.ts";
 import { createDomain, expectUnharmed } from "../e2e/hosts.ts";
+import { variants } from "../seeded.ts";
 
 /** Limits the speed of migrations. Copying the disk then takes some seconds, so there is time to cancel. */
 const SLOW = { migration: { bandwidthMaxBytesPerSecond: "1MiB" } };
@@ -116,7 +117,7 @@ describe.skipIf(LACKING !== undefined)(`the page of a cluster${LACKING ? ` (lack
   });
 
   const views = ["#/", "#/domains/web", "#/domains/db", "#/hosts", "#/hosts/ams", "#/history"];
-  test.each(["light", "dark"] as const)(
+  test.each(variants(["light", "dark"]))(
     "every view has a heading and no accessibility problem, in %s colours",
     async (colorScheme) => {
       const tab = await visitors.open(ber!, { colorScheme, width: colorScheme === "light" ? 1280 : 360 });

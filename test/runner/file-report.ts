@@ -1,29 +1,40 @@
 /**
- * The reporter of `.ci/run`. It prints each file's wall time and CPU time, each skipped test with its reason, and each failure. A skip that
- * `allowed-skips.ts` does not list fails the run.
+ * The reporter of `.ci/run`. It prints what each file costs, each skipped test with its reason, and each failure. The run
+ * fails on a skip that `allowed-skips.ts` does not list, and on too many starts of daemons.
  */
 
 import type { Reporter, SerializedError, TestCase, TestModule } from "vitest/node";
-import { ALLOWED_SKIPS, LEAVES_TO_GATE, LEFT_TO_GATE } from "./allowed-skips.ts";
+import { ALLOWED_SKIPS } from "./allowed-skips.ts";
+
+/** Starts of daemons are the largest cost of a run. Unlike a time, their number is the same on every machine. */
+export const DAEMON_STARTS_MAX = 400;
 
 const FAILURE_CHARS = 300;
 
 type Failure = { where: string; error: SerializedError };
+type Cost = { name: string; wall: number; cpu: number; starts: number };
 
 export class FileReport implements Reporter {
   /** A run that is cut off prints no summary, so each file's time and errors also appear at once. */
   onTestModuleEnd(module: TestModule): void {
-    console.log(`   ${(module.meta().cpuSeconds ?? 0).toFixed(1)} CPU s: ${module.relativeModuleId}`);
+    const { cpu, starts, name } = costOf(module);
+    console.log(`   ${cpu.toFixed(1)} CPU s, ${starts} daemon starts: ${name}`);
     for (const { error } of failuresOf(module))
       console.log(`${error.stack ?? error.message}\n${error.diff ?? ""}`);
   }
 
   onTestRunEnd(modules: readonly TestModule[], unhandled: readonly SerializedError[]): void {
-    console.log(timeTable(modules));
+    const costs = modules.map(costOf);
+    console.log(costTable(costs));
     for (const test of modules.flatMap((module) => [...module.children.allTests("skipped")])) {
       const reason = allowedReason(test);
       if (reason === undefined) process.exitCode = 1;
       console.log(`skipped: ${test.module.relativeModuleId}: ${test.fullName}\n  ${reason ?? refusal(test)}`);
+    }
+    const excess = excessOfStarts(costs);
+    if (excess !== undefined) {
+      process.exitCode = 1;
+      console.log(excess);
     }
     // Failures come last, one line each: often only the end of a run's output is kept.
     const stray = unhandled.map((error) => ({ where: `unhandled, in ${error.VITEST_TEST_PATH}`, error }));
@@ -47,32 +58,42 @@ function failureLine({ where, error }: Failure): string {
   return `FAILED ${where}: ${String(error.message).replace(/\s+/g, " ").slice(0, FAILURE_CHARS)} ${place}`;
 }
 
-function timeTable(modules: readonly TestModule[]): string {
-  const rows = modules
-    .map((module) => {
-      const { collectDuration, duration } = module.diagnostic();
-      return {
-        name: module.relativeModuleId,
-        wall: (collectDuration + duration) / 1000,
-        cpu: module.meta().cpuSeconds ?? 0,
-      };
-    })
-    .sort((one, other) => other.wall - one.wall);
-  const sumOf = (column: "wall" | "cpu"): number => rows.reduce((sum, row) => sum + row[column], 0);
-  const cell = (seconds: number): string => seconds.toFixed(1).padStart(7);
+function costOf(module: TestModule): Cost {
+  const { collectDuration, duration } = module.diagnostic();
+  const { cpuSeconds = 0, daemonStarts = 0 } = module.meta();
+  const wall = (collectDuration + duration) / 1000;
+  return { name: module.relativeModuleId, wall, cpu: cpuSeconds, starts: daemonStarts };
+}
+
+function totalOf(costs: readonly Cost[]): Cost {
+  const sumOf = (column: "wall" | "cpu" | "starts"): number =>
+    costs.reduce((sum, row) => sum + row[column], 0);
+  return {
+    name: `all ${costs.length} files`,
+    wall: sumOf("wall"),
+    cpu: sumOf("cpu"),
+    starts: sumOf("starts"),
+  };
+}
+
+function costTable(costs: readonly Cost[]): string {
+  const cell = (value: number, digits = 1): string => value.toFixed(digits).padStart(7);
   return [
-    " WALL S   CPU S  FILE",
-    ...[...rows, { name: `all ${rows.length} files`, wall: sumOf("wall"), cpu: sumOf("cpu") }].map(
-      ({ name, wall, cpu }) => `${cell(wall)} ${cell(cpu)}  ${name}`,
+    " WALL S   CPU S  STARTS  FILE",
+    ...[...costs.toSorted((one, other) => other.wall - one.wall), totalOf(costs)].map(
+      ({ name, wall, cpu, starts }) => `${cell(wall)} ${cell(cpu)} ${cell(starts, 0)}  ${name}`,
     ),
   ].join("\n");
 }
 
+/** Returns the failure's line if the files together have started too many daemons. */
+export function excessOfStarts(costs: readonly Cost[]): string | undefined {
+  const { starts } = totalOf(costs);
+  if (starts <= DAEMON_STARTS_MAX) return undefined;
+  return `FAILED: the tests started ${starts} daemons, and the limit is ${DAEMON_STARTS_MAX}. Share a cluster, or test in one process: see test/README.md.`;
+}
+
 function allowedReason({ module, fullName }: TestCase): string | undefined {
-  const left = LEFT_TO_GATE.find(({ titles }) => titles.some((title) => fullName.includes(title)));
-  // No whole file may be left to the gate.
-  if (LEAVES_TO_GATE && left !== undefined && module.state() !== "skipped")
-    return `left to the release gate: ${left.reason}`;
   return ALLOWED_SKIPS.find(({ file, name }) => file === module.relativeModuleId && fullName.includes(name))
     ?.reason;
 }

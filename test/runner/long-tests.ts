@@ -1,6 +1,6 @@
 /**
  * The tests that `npm test` leaves out to stay within six minutes on two slow cores: they run clusters, QEMUs or other
- * programs, simulate at length, or wait for real timeouts. `npm run test:all` runs them. CI runs each file, but see allowed-skips.ts.
+ * programs, simulate at length, or wait for real timeouts. `npm run test:all` and CI run them.
  */
 export const LONG_TESTS = [
   "test/e2e/*.test.ts",

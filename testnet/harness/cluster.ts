@@ -16,8 +16,9 @@ import type { Api, ApiMethod, MemberRow } from "../../node/contract/api.ts";
 import type { CallOptions } from "../../node/contract/client.ts";
 import { removeDeadlines } from "../labs/failover/fuses.ts";
 import { CheckedClient } from "./checked-client.ts";
+import { daemonStarts } from "./daemon-starts.ts";
 import { asUnit } from "./daemon-unit.ts";
-import { type Build, commandLine, environmentOf } from "./executable.ts";
+import { type Build, commandLine, daemonEnvironmentOf } from "./executable.ts";
 import { editConfig, type HostPlan, initHost, invite, joinHost, type Ports } from "./forming.ts";
 import { freePorts } from "./free-ports.ts";
 import { LinkProxy } from "./link-proxy.ts";
@@ -281,6 +282,7 @@ export class ClusterHost {
   /** Resolves when the daemon answers. `env` applies to this start only, for example SOJOURN_FAULT. */
   async start(env: Record<string, string> = {}): Promise<void> {
     if (this.isUp) return;
+    daemonStarts.count++;
     const log = openSync(this.logPath, "a", 0o600);
     const logStart = statSync(this.logPath).size;
     try {
@@ -290,7 +292,7 @@ export class ClusterHost {
         // The daemon gets a process group of its own. So Ctrl-C in a terminal reaches only this process, and killing
         // the group ends both of the daemon's processes.
         detached: true,
-        env: { ...environmentOf(this.#how.build), ...this.#env, ...env },
+        env: { ...daemonEnvironmentOf(this.#how.build), ...this.#env, ...env },
       });
     } finally {
       closeSync(log);

@@ -55,8 +55,8 @@ export async function sojournJson(
 }
 
 /**
- * Returns the environment variables that a daemon needs besides those of its start. Compiling the sources takes more
- * than half of a process's start, so daemons that run from sources share a compile cache. The built package has none,
+ * Returns the environment variables that the program needs besides those of its start. Compiling the sources takes more
+ * than half of a process's start, so processes that run from sources share a compile cache. The built package has none,
  * because a cache takes 15 MiB in each process.
  */
 export function environmentOf(build: Build = "sources"): Record<string, string> {
@@ -66,6 +66,15 @@ export function environmentOf(build: Build = "sources"): Record<string, string> 
   // Any test or run can force lanes on, also for small disks.
   const { SOJOURN_LANES } = process.env;
   return { PATH: process.env.PATH ?? "", ...cache, ...(SOJOURN_LANES && { SOJOURN_LANES }) };
+}
+
+/**
+ * Like `environmentOf`, with a compile cache for daemons alone. `up` changes V8's flags, and V8 rejects code that was
+ * cached with other flags. In one cache, daemons and commands would replace each other's code at every start.
+ */
+export function daemonEnvironmentOf(build: Build): Record<string, string> {
+  const { NODE_COMPILE_CACHE: cache, ...others } = environmentOf(build);
+  return { ...others, ...(cache && { NODE_COMPILE_CACHE: join(cache, "daemons") }) };
 }
 
 export function executableOf(build: Build): string {

@@ -3,6 +3,7 @@ import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { Level } from "level";
 import { afterEach, beforeEach, expect, test } from "vitest";
+import { FORECASTS_MAX } from "../../../storage/metadata/forecast-repository.ts";
 import { keyOf } from "../../../storage/metadata/keyspaces.ts";
 import { LevelStore } from "../../../storage/metadata/level-store.ts";
 import { LevelMetadata } from "../../../storage/metadata/metadata.ts";
@@ -33,6 +34,22 @@ test("all stored records are still there after the metadata is reopened", async 
   expect(await second.journal.list()).toEqual([sourceEntry("m")]);
   expect(second.repaired).toBeUndefined();
   await second.close();
+});
+
+test("the newest records for forecasts are kept, the oldest of them first, and a record can be replaced", async () => {
+  const metadata = await LevelMetadata.open({ folder });
+  const { forecasts } = metadata;
+  const link = (number: number) => {
+    return { kind: "link", id: "b", to: "b", atMs: number, sent: { ms: 1, bytes: number } } as const;
+  };
+  for (let number = 1; number <= FORECASTS_MAX + 2; number++) await forecasts.put(link(number));
+  await forecasts.put({ ...link(7), sent: { ms: 9, bytes: 9 } });
+  const records = await forecasts.list();
+  expect(records).toHaveLength(FORECASTS_MAX);
+  expect(records[0]).toEqual(link(3));
+  expect(records[4]).toEqual({ ...link(7), sent: { ms: 9, bytes: 9 } });
+  expect(await metadata.verify()).toEqual([]);
+  await metadata.close();
 });
 
 test("a second daemon on the same folder is refused and told the reason, and the first keeps working", async () => {

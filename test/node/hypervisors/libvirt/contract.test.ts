@@ -25,6 +25,7 @@ import { LibvirtSockets } from "../../../../node/hypervisors/libvirt/sockets.ts"
 import { until } from "../../../../testnet/harness/waiting.ts";
 import { LibvirtHosts, libvirtLacks } from "../../../../testnet/hosts/libvirt/libvirt-hosts.ts";
 import { describeHypervisor } from "../../../contract/hypervisor.contract.ts";
+import { variants } from "../../../seeded.ts";
 import { type NbdVbds, serveVbds } from "../../test-guest/nbd-vbds.ts";
 import { bootSector, HAS_ASSEMBLER, SECTOR_GUEST_MEMORY_BYTES } from "../qemu/sector-guest.ts";
 
@@ -120,10 +121,12 @@ function adapter(side: string, listen: NbdVbds["listen"], client: Libvirt): Hear
 }
 
 // A VM with a generation ID is received in another way.
-describe.skipIf(LACK !== undefined).each([
-  ["a pipe", XML],
-  ["a tunnel", XML.replace("<vcpu>", "<genid/><vcpu>")],
-])(`with a real libvirt and %s${LACK ? ` (this machine lacks ${LACK})` : ""}`, (_way, machine) => {
+describe.skipIf(LACK !== undefined).each(
+  variants([
+    ["a pipe", XML],
+    ["a tunnel", XML.replace("<vcpu>", "<genid/><vcpu>")],
+  ]),
+)(`with a real libvirt and %s${LACK ? ` (this machine lacks ${LACK})` : ""}`, (_way, machine) => {
   beforeAll(async () => {
     folder = mkdtempSync(join(tmpdir(), "sojourn-contract-"));
     libvirt = await LibvirtHosts.start(SIDES);
