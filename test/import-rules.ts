@@ -79,6 +79,7 @@ export const CLI_MAY_IMPORT = [
   "node/system/printable.ts",
   "node/system/run.ts",
   "node/system/process-start.ts",
+  "node/system/bandwidth-text.ts",
   "node/system/sizes.ts",
   "storage/turns.ts",
   "node/version.ts",

@@ -2,7 +2,7 @@
 
 import type { Command } from "commander";
 import type { BandwidthRule } from "../contract/api.ts";
-import { formatSize } from "../system/sizes.ts";
+import { bandwidthText } from "../system/bandwidth-text.ts";
 import { bandwidth } from "./arguments.ts";
 import { type ApiOptions, addApiCommand, callAnywhere, printResult, withClient } from "./command.ts";
 import { printable } from "./output.ts";
@@ -20,18 +20,8 @@ export function addBandwidth(program: Command): void {
         printResult(
           options,
           done,
-          () => `the migration of ${printable(done.name)} may send ${inWords(rules)}\n`,
+          () => `the migration of ${printable(done.name)} may send ${bandwidthText(rules)}\n`,
         );
       }),
     );
-}
-
-function inWords(rules: readonly BandwidthRule[]): string {
-  if (rules.length === 0) return "as much as the network takes";
-  return rules
-    .map(({ bytesPerSecond, hours }) => {
-      const rate = `${formatSize(bytesPerSecond)}/s`;
-      return hours === undefined ? rate : `${rate} from ${hours.from}:00 to ${hours.to}:00`;
-    })
-    .join(", otherwise ");
 }

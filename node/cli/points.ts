@@ -3,6 +3,7 @@
 import type { Command } from "commander";
 import { toType } from "../../protocol/command-text.ts";
 import type { Protection } from "../contract/api.ts";
+import { bandwidthText } from "../system/bandwidth-text.ts";
 import { formatSize } from "../system/sizes.ts";
 import { type ApiOptions, addApiCommand, printResult, withClient } from "./command.ts";
 import { formatFittingTable } from "./fitting-table.ts";
@@ -103,7 +104,8 @@ export function formatFreshness({ hostName, point, late, isLast }: Protection): 
 export function formatProtection(copy: Protection): string {
   const { hostName, point, late, everySeconds = 0, keep, quiesce, notFrozen, behindBytes, isLast } = copy;
   const more = `${keep === undefined ? "" : `, keeps ${keep}`}${quiesce ? ", quiesced" : ""}`;
-  const head = `${hostName} every ${formatSeconds(everySeconds)}${more}`;
+  const limit = copy.bandwidth === undefined ? "" : `, at most ${bandwidthText(copy.bandwidth)}`;
+  const head = `${hostName} every ${formatSeconds(everySeconds)}${more}${limit}`;
   if (point === undefined)
     return [`${head}: no point yet${late === undefined ? "" : `, ${late}`}`, ...comparisonTexts(copy)].join(
       "; ",

@@ -2,9 +2,8 @@
 
 import type { Command } from "commander";
 import { toType } from "../../protocol/command-text.ts";
-import type { BandwidthRule, Protected } from "../contract/api.ts";
+import type { BandwidthRule, Protected, Protection } from "../contract/api.ts";
 import type { ControlClient } from "../contract/client.ts";
-import { namedHost } from "../contract/named-host.ts";
 import { ApiError } from "../errors/control-errors.ts";
 import { nodeErrorOf } from "../errors/told-errors.ts";
 import { bandwidth, duration, integer } from "./arguments.ts";
@@ -34,8 +33,6 @@ type ProtectOptions = ApiOptions &
     quiesce?: boolean;
   };
 
-const MINUTE_MS = 60_000;
-
 export function addProtect(program: Command): void {
   const command = addApiCommand(program, "protect", {
     summary: "replicate a VM's disks to another host, in case its own host is lost",
@@ -44,7 +41,7 @@ export function addProtect(program: Command): void {
     .argument("[vm...]", "name or id")
     .addOption(labelOption())
     .option("--on <host>", "the host that keeps the replica: name or id")
-    .option("--auto", "choose that host, and say why; of an existing schedule, only the named options change")
+    .option("--auto", "choose that host, and say why")
     .option(
       "--every <duration>",
       "how often the replica gets a recovery point, from 10s (default: 1m)",
@@ -56,7 +53,12 @@ export function addProtect(program: Command): void {
       integer({ min: 1 }),
     )
     .option("--quiesce", "freeze the guest's file systems for each recovery point; needs its guest agent")
-    .option("--bandwidth <size>", "most bytes per second for that, as for `migrate --bandwidth`", bandwidth)
+    .option("--no-quiesce", "end that")
+    .option(
+      "--bandwidth <size>",
+      "most bytes per second, as for `migrate --bandwidth`; or `unlimited`",
+      bandwidth,
+    )
     .option("--off <host>", "end this for one host, or for `all`; the replica stays as it is then");
   addRestartOptions(command)
     .addHelpText(
@@ -64,8 +66,8 @@ export function addProtect(program: Command): void {
       `
 If the VM's host is lost, \`sojourn recover VM --adopt --reason TEXT\` on the other host runs the VM from there.
 With --failover nobody has to type that.
-\`sojourn points VM\` says how much would be lost. A second \`protect --on\` for the same host replaces its schedule,
-unless it has only options of failover.`,
+\`sojourn points VM\` says how much would be lost. A second \`protect --on\` for the same host changes only the
+options that it names.`,
     )
     .action(async (names: string[], options: ProtectOptions) => {
       const only = onlyName(names, options);
@@ -125,38 +127,36 @@ function hasSchedule({ every, bandwidth, keep, quiesce }: ProtectOptions): boole
   return (every ?? bandwidth ?? keep ?? quiesce) !== undefined;
 }
 
-/** With `--auto`, changes only the named options of a schedule that the host has already. */
-async function protect(
+/** Begins a replication to the host, or changes the named options of its schedule. */
+function protect(
   client: ControlClient,
   domain: string,
   host: string,
-  options: ProtectOptions,
+  { every, bandwidth, keep, quiesce, auto }: ProtectOptions,
 ): Promise<Protected> {
-  const { every, bandwidth, keep, quiesce, auto } = options;
-  const { protection = [] } = auto ? await client.call("show", { domain }) : {};
-  const amends = protection.some(({ hostName }) => hostName === host);
-  const everyMs = every ?? (amends ? undefined : MINUTE_MS);
-  // Daemons of earlier versions refuse parameters that they do not know, so send only those that are set.
-  const more = {
-    ...(amends && { amends }),
-    ...(everyMs !== undefined && { everyMs }),
+  return client.call("protect", {
+    domain,
+    host,
+    // Without this, a daemon of version 0.6.0 resets the options that are absent.
+    amends: true,
+    ...(!auto && { isNamed: true }),
+    ...(every !== undefined && { everyMs: every }),
     ...(bandwidth && { bandwidth }),
     ...(keep !== undefined && { keep }),
-    ...(quiesce && { quiesce }),
-  };
-  return client.call("protect", { domain, host, ...more });
+    ...(quiesce !== undefined && { quiesce }),
+  });
 }
 
 /**
  * Handles `--failover` and `--no-failover`, which turn automatic failover on and off. With `--on`, it first starts
- * replication to that host. An existing schedule stays as it is, unless an option of the schedule is given.
+ * replication to that host.
  */
 async function restart(client: ControlClient, domain: string, options: ProtectOptions): Promise<Done> {
   const { on } = options;
-  const kept =
-    on === undefined || hasSchedule(options) ? undefined : await keepSchedule(client, domain, on, options);
-  const isChanged = on !== undefined && kept === undefined;
-  const { notes = [] } = isChanged ? await protect(client, domain, on, options) : (kept ?? {});
+  const before = on === undefined ? undefined : await client.call("show", { domain });
+  const { notes = [], protection = [] } = on === undefined ? {} : await protect(client, domain, on, options);
+  const isNew = ({ host }: Protection): boolean => !before?.protection?.some((each) => each.host === host);
+  const isChanged = hasSchedule(options) || protection.some(isNew);
   const changed = await changeRestart(client, domain, options).catch((cause: unknown) => {
     if (!isChanged) throw cause;
     const body = nodeErrorOf(cause).toBody();
@@ -167,27 +167,6 @@ async function restart(client: ControlClient, domain: string, options: ProtectOp
   });
   const result = notes.length === 0 ? changed : { ...changed, notes: [...notes, ...(changed.notes ?? [])] };
   return { result, text: formatRestarting(result) };
-}
-
-/** Confirms the host's schedule without changing it. Returns undefined if the host has none. */
-async function keepSchedule(
-  client: ControlClient,
-  domain: string,
-  query: string,
-  { auto }: ProtectOptions,
-): Promise<Pick<Protected, "notes"> | undefined> {
-  const { protection = [] } = await client.call("show", { domain });
-  try {
-    namedHost(protection, query);
-  } catch {
-    return undefined;
-  }
-  // The name may belong to a new host by now, which then gets a schedule. Daemons of earlier versions refuse `amends`.
-  const params = { domain, host: query, amends: true, ...(!auto && { isNamed: true as const }) } as const;
-  return client.call("protect", params).catch((error: unknown) => {
-    if (nodeErrorOf(error).code !== "CONTROL_BAD_PARAMS") throw error;
-    return {};
-  });
 }
 
 function formatProtected({ name, protection, notes = [] }: Protected): string {

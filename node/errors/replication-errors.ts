@@ -3,10 +3,6 @@
 import { toType } from "../../protocol/command-text.ts";
 import { entry } from "./error-entry.ts";
 
-/** Follows each advice to type `protect --on` for a replica that exists, because that replaces its schedule. */
-export const REPEAT_SCHEDULE =
-  "repeat the schedule's options: without --keep, the replica loses its older recovery points";
-
 export const REPLICATION_ERRORS = {
   PROTECTION_REFUSED: entry<{ domain: string; host: string; reason: string; remedy: string }>(
     1,
@@ -62,7 +58,7 @@ export const REPLICATION_ERRORS = {
       `another program has changed ${path ?? "the replica"} on ${host}, so that is not point ${point} of ${domain} any more`,
     ({ domain, host, point, way }) =>
       way === "repair"
-        ? `the next point repairs the replica. If the VM is off, ${toType`sojourn protect ${domain} --on ${host}`} on its host asks for one; ${REPEAT_SCHEDULE}`
+        ? `the next point repairs the replica. If the VM is off, ${toType`sojourn protect ${domain} --on ${host}`} on its host asks for one`
         : `${way === "adopt" ? `${toType`sojourn points ${domain}`} lists the other replicas; ` : ""}the same command with ${toType`--point ${point}`} uses the disks as they are`,
   ),
   POINTS_KEPT: entry<{ domain: string; host: string; what: string; reason?: string; missing?: string }>(

@@ -91,19 +91,20 @@ export type LeftOver = {
   stays?: true;
 };
 
-/** Asks that `host` get a recovery point of the VM every `everyMs`. `name`: that host's name, for messages. */
+/**
+ * Asks that `host` get a recovery point of the VM every `everyMs`. If the host has a schedule, the options that are absent
+ * stay as they are. `name`: that host's name, for messages.
+ */
 export type ReplicationRequest = {
   host: string;
   name: string;
   /** One minute by default. */
   everyMs?: number;
-  /** If the host has a schedule, the options that are absent here stay as they are. */
-  amends?: true;
-  /** With `amends`: the operator has named the host. */
-  isNamed?: true;
+  /** The operator has not named the host. So if it is a stand-in, it stays one. */
+  keepsChoice?: boolean;
   bandwidth?: readonly BandwidthRule[];
   keep?: number;
-  quiesce?: true;
+  quiesce?: boolean;
   /** Do not ask the host first whether it would keep the copy. */
   isUnasked?: true;
 };
@@ -124,6 +125,7 @@ export type ReplicaStatus = {
   comparison?: { reason: string; leftBytes: number; totalBytes: number };
   keep?: number;
   quiesce?: true;
+  bandwidth?: readonly BandwidthRule[];
   /** Why the guest's file systems were not frozen for the last point. */
   notFrozen?: string;
   /** The VM is off, and the last point contains all its writes. */

@@ -5,6 +5,7 @@
 import { type Signal, signal } from "@preact/signals";
 import { commandLine } from "../../protocol/command-text.ts";
 import type { DomainDetail, MemberRow, Protection, TriedCopy } from "../contract/api.ts";
+import { bandwidthText } from "../system/bandwidth-text.ts";
 import { ask, type List, part } from "./client.ts";
 import { type Answer, AskingButton } from "./commands.tsx";
 import { now, useResource } from "./resources.ts";
@@ -19,7 +20,7 @@ type Props = { domain: DomainDetail; refusal: string | undefined };
 
 export function Replication({ domain, isHere }: { domain: DomainDetail; isHere: boolean }) {
   const { id, name, hostName, replicas, protection = [] } = domain;
-  const hasPoints = protection.length > 0 || replicas.some(({ kind }) => kind === "replica");
+  const hasPoints = protection.length > 0 || replicas.length > 0;
   const listed = useResource<List<Protection>>(
     hasPoints ? `/domains/${part(id)}/points` : undefined,
     ASK_AGAIN_MS,
@@ -76,9 +77,13 @@ export function Replication({ domain, isHere }: { domain: DomainDetail; isHere: 
   );
 }
 
-function scheduleText({ everySeconds, keep = 1, quiesce }: Protection, isHere: boolean): string {
+function scheduleText({ everySeconds, keep = 1, quiesce, bandwidth }: Protection, isHere: boolean): string {
   if (everySeconds === undefined) return isHere ? "gets no more points" : "";
-  const options = [...(keep > 1 ? [`keeps ${keep}`] : []), ...(quiesce ? ["quiesced"] : [])];
+  const options = [
+    ...(keep > 1 ? [`keeps ${keep}`] : []),
+    ...(quiesce ? ["quiesced"] : []),
+    ...(bandwidth ? [`at most ${bandwidthText(bandwidth)}`] : []),
+  ];
   return [`every ${span(everySeconds)}`, ...options].join(", ");
 }
 
@@ -94,11 +99,12 @@ function Points({ copy, kept }: { copy: Protection; kept: NonNullable<Protection
         <details>
           <summary>{count(kept.length, "point")} kept</summary>
           <ul class="plain">
-            {kept.map(({ name, at, ownEndUntil, laterStateUntil }) => (
+            {kept.map(({ name, at, ownEndUntil, laterStateUntil, setAsideUntil }) => (
               <li key={`${name} ${at}`}>
                 <span class="mono">{name}</span> of {clock(at, { seconds: true })}, {ago(ageOf(at))}
                 {ownEndUntil !== undefined && <span class="quiet">; the last state before the takeover</span>}
                 {laterStateUntil !== undefined && <span class="quiet">; later than the VM's own state</span>}
+                {setAsideUntil !== undefined && <span class="quiet">; set aside</span>}
               </li>
             ))}
           </ul>
@@ -129,8 +135,31 @@ function Trial({ trial }: { trial: TriedCopy | undefined }) {
   );
 }
 
-/** `mibPerSecond`: the bandwidth limit; 0 for none. */
-type Schedule = { host: string; everySeconds: number; keep: number; quiesce: boolean; mibPerSecond: number };
+/** `mibPerSecond`: the bandwidth limit; 0 for none, and undefined if it depends on the hour. */
+type Schedule = { everySeconds: number; keep: number; quiesce: boolean; mibPerSecond: number | undefined };
+
+/** The form's host, and the fields that the operator has touched. */
+type Typed = { host: string } & Partial<Schedule>;
+
+/** Returns what the host gets if the operator changes nothing. `copy` may be of a replication that has ended. */
+function scheduleOf(copy: Protection | undefined): Schedule {
+  const { everySeconds = 60, keep, quiesce = false, bandwidth = [] } = copy ?? {};
+  const [{ bytesPerSecond = 0, hours = undefined } = {}] = bandwidth;
+  return {
+    everySeconds,
+    keep: keep ?? (copy?.everySeconds === undefined ? Math.max(1, pointsIn(copy)) : 1),
+    quiesce,
+    mibPerSecond: hours === undefined ? bytesPerSecond / 2 ** 20 : undefined,
+  };
+}
+
+/** Counts the points to which the number to keep applies. */
+function pointsIn(copy: Protection | undefined): number {
+  const counted = copy?.kept?.filter(
+    (each) => !(each.ownEndUntil ?? each.laterStateUntil ?? each.setAsideUntil),
+  );
+  return counted?.length ?? 0;
+}
 
 /** `held`: the hosts that have recovery points, also from a replication that has ended. */
 type ScheduleProps = Props & { held: readonly Protection[]; present?: Protection };
@@ -145,16 +174,17 @@ function ScheduleButton({ domain, refusal, held, present }: ScheduleProps) {
   );
   const hosts = present === undefined ? free : [present.hostName];
   const asks = () => {
-    const { everySeconds = 60, keep = 1, quiesce = false } = present ?? {};
-    const schedule = signal<Schedule>({ host: hosts[0]!, everySeconds, keep, quiesce, mibPerSecond: 0 });
+    const typed = signal<Typed>({ host: hosts[0]! });
     return {
       title: present ? `Change the replication of ${name}?` : `Replicate ${name}?`,
-      text: <ScheduleForm {...{ name, hosts, held, schedule }} isChange={present !== undefined} />,
+      text: <ScheduleForm {...{ name, hosts, held, present, typed }} />,
       yes: present ? "Change" : "Replicate",
       no: "Not now",
       run: () => {
-        const { host, mibPerSecond, ...rest } = schedule.value;
-        const limit = mibPerSecond > 0 && { bandwidth: [{ bytesPerSecond: mibPerSecond * 2 ** 20 }] };
+        const { host, mibPerSecond, ...rest } = typed.value;
+        const limit = mibPerSecond !== undefined && {
+          bandwidth: mibPerSecond === 0 ? [] : [{ bytesPerSecond: Math.round(mibPerSecond * 2 ** 20) }],
+        };
         return ask<Answer>(`/domains/${part(id)}/replication/${part(host)}`, {
           method: "PUT",
           body: { ...rest, ...limit },
@@ -177,23 +207,33 @@ type FormProps = {
   name: string;
   hosts: readonly string[];
   held: readonly Protection[];
-  schedule: Signal<Schedule>;
-  isChange: boolean;
+  present: Protection | undefined;
+  typed: Signal<Typed>;
 };
 
-function ScheduleForm({ name, hosts, held, schedule, isChange }: FormProps) {
-  const { host, everySeconds, keep, quiesce, mibPerSecond } = schedule.value;
-  const set = (change: Partial<Schedule>): void => {
-    schedule.value = { ...schedule.value, ...change };
-  };
-  const points = held.find(({ hostName }) => hostName === host)?.kept?.length ?? 0;
-  const intervals = [...new Set([...INTERVALS, everySeconds])].sort((a, b) => a - b);
-  const options = [
-    ...(keep > 1 ? ["--keep", `${keep}`] : []),
-    ...(quiesce ? ["--quiesce"] : []),
-    ...(mibPerSecond > 0 ? ["--bandwidth", `${mibPerSecond}MiB`] : []),
+/** Returns the options of `sojourn protect` that do what the form does. */
+function wordsOf({ host, everySeconds, keep, quiesce, mibPerSecond }: Typed): string[] {
+  return [
+    ...["--on", host],
+    ...(everySeconds === undefined ? [] : ["--every", `${everySeconds}s`]),
+    ...(keep === undefined ? [] : ["--keep", `${keep}`]),
+    ...(quiesce === undefined ? [] : [quiesce ? "--quiesce" : "--no-quiesce"]),
+    ...(mibPerSecond === undefined
+      ? []
+      : ["--bandwidth", mibPerSecond === 0 ? "unlimited" : `${mibPerSecond}MiB`]),
   ];
-  const words = ["--on", host, "--every", `${everySeconds}s`, ...options];
+}
+
+function ScheduleForm({ name, hosts, held, present, typed }: FormProps) {
+  const { host } = typed.value;
+  const copy = held.find(({ hostName }) => hostName === host);
+  const before = scheduleOf(present ?? copy);
+  const { everySeconds, keep, quiesce } = { ...before, ...typed.value };
+  const set = (change: Partial<Typed>): void => {
+    typed.value = { ...typed.value, ...change };
+  };
+  const points = pointsIn(copy);
+  const intervals = [...new Set([...INTERVALS, everySeconds])].sort((a, b) => a - b);
   return (
     <>
       <div class="fields">
@@ -223,6 +263,7 @@ function ScheduleForm({ name, hosts, held, schedule, isChange }: FormProps) {
           <input
             type="number"
             min={1}
+            key={host}
             defaultValue={`${keep}`}
             onInput={({ currentTarget }) => set({ keep: Number(currentTarget.value) })}
           />
@@ -231,8 +272,10 @@ function ScheduleForm({ name, hosts, held, schedule, isChange }: FormProps) {
           Most MiB per second{" "}
           <input
             type="number"
-            min={1}
-            placeholder="any"
+            min={0}
+            step="any"
+            defaultValue={`${before.mibPerSecond || ""}`}
+            placeholder={before.mibPerSecond === undefined ? "by the hour" : "any"}
             onInput={({ currentTarget }) => set({ mibPerSecond: Number(currentTarget.value) })}
           />
         </label>
@@ -245,12 +288,12 @@ function ScheduleForm({ name, hosts, held, schedule, isChange }: FormProps) {
           Freeze the guest's file systems for each point; needs its guest agent
         </label>
       </div>
-      {isChange && <p>This replaces the whole schedule, also its bandwidth limit.</p>}
-      <p class={points > keep ? "warn" : ""}>
-        {points > keep && `${host} has ${count(points, "recovery point")} of ${name}. `}
-        Points beyond the number to keep are deleted.
-      </p>
-      <code class="command">{commandLine`sojourn protect ${name} ${words}`}</code>
+      {typed.value.keep !== undefined && points > keep && (
+        <p class="warn">
+          {host} has {count(points, "recovery point")} of {name}. Those beyond the number to keep are deleted.
+        </p>
+      )}
+      <code class="command">{commandLine`sojourn protect ${name} ${wordsOf(typed.value)}`}</code>
     </>
   );
 }

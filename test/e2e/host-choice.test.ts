@@ -45,7 +45,7 @@ test("a drain tries the next host, `--auto` says why, and a failover avoids a ho
   expect(amended.protection).toMatchObject([{ hostName: "alpha", everySeconds: 10, keep: 3 }]);
   const kept = async () => (await gamma.call("points", { domain: "web" }))[0]?.kept?.length;
   await expect.poll(kept, PATIENT).toBeGreaterThan(1);
-  expect((await sojourn(gamma, "protect", "web", "--on", "alpha", "--every", "10s")).stdout).toMatch(
+  expect((await sojourn(gamma, "protect", "web", "--on", "alpha", "--keep", "1")).stdout).toMatch(
     /alpha deletes the recovery points? \d+\.\d+.*: --keep is 1 now, and was 3/,
   );
   await gamma.call("protect", { domain: "web", host: "beta", everyMs: 20_000 });

@@ -183,6 +183,9 @@ test("`--failover` keeps a schedule, and a refusal says what has changed", async
     expect((await protect("--on", host, "--failover")).stderr).not.toContain("replication");
     expect(await schedules()).toMatchObject([{ everySeconds: 10, keep: 24 }]);
   }
+  await protect("--on", "beta", "--bandwidth", "1GiB");
+  expect((await protect("--on", "beta", "--no-quiesce")).stdout).toContain("10 s, keeps 24, at most 1GiB/s");
+  await protect("--on", "beta", "--bandwidth", "unlimited");
   await until("beta has two points", async () => (await schedules())[0]?.kept?.[1]);
   const { code, stderr } = await protect("--on", "beta", "--keep", "1", "--failover");
   expect(code).toBe(1);

@@ -55,7 +55,7 @@ describe.skipIf(LACKING !== undefined)(
         await page.getByText(`sojourn protect web --on ${host} --every 10s --keep 3`).waitFor();
         expect(await barriersOf(tab)).toEqual([]);
         await page.getByRole("button", { name: "Replicate", exact: true }).click();
-        await page.getByRole("dialog").getByText("a failover loses them").waitFor();
+        await page.getByRole("dialog").getByText("sets the older points there aside").waitFor();
         await page.getByRole("button", { name: "Close", exact: true }).click();
         await page
           .getByRole("row", { name: new RegExp(`^${host} every 10 s, keeps 3 point 1\\.\\d+`) })
@@ -63,6 +63,23 @@ describe.skipIf(LACKING !== undefined)(
       };
       await page.getByText("web is not replicated.").waitFor();
       await replicate("gamma");
+
+      const change = async (fill: () => Promise<unknown>): Promise<void> => {
+        await page.getByRole("button", { name: "Change the replication to gamma" }).click();
+        await fill();
+        await page.getByRole("button", { name: "Change", exact: true }).click();
+      };
+      await change(() => page.getByLabel("Most MiB per second").fill("50"));
+      await page.getByRole("row", { name: /^gamma every 10 s, keeps 3, at most 50MiB\/s/ }).waitFor();
+      await change(() => page.getByRole("combobox", { name: /^A recovery point every/ }).selectOption("60"));
+      await page.getByRole("row", { name: /^gamma every 1 min, keeps 3, at most 50MiB\/s/ }).waitFor();
+      await page.getByRole("button", { name: "End the replication to gamma" }).click();
+      await page.getByRole("button", { name: "End replication" }).click();
+      await page.getByRole("row", { name: /^gamma gets no more points point 1\.\d+/ }).waitFor();
+      await page.getByRole("button", { name: "Replicate web" }).click();
+      await page.getByRole("combobox", { name: /^Host/ }).selectOption("gamma");
+      await page.getByRole("button", { name: "Replicate", exact: true }).click();
+      await page.getByRole("row", { name: /^gamma every 1 min, keeps 3 point/ }).waitFor();
       await replicate("beta");
 
       await page.getByRole("button", { name: "End the replication to gamma" }).click();

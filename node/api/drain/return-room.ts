@@ -59,7 +59,7 @@ export class ReturnRoom {
     if (vm.diskBytes <= leftBytes) return undefined;
     return (
       `it could not return: ${hostName} would get its recovery points meanwhile, and needs ${formatSize(vm.diskBytes)} to keep them, ` +
-      `but has ${formatSize(leftBytes)}; make space there, or keep no older points: ${toType`sojourn protect ${vm.name} --on ${holder} --keep 1`}, with the schedule's other options`
+      `but has ${formatSize(leftBytes)}; make space there, or keep no older points: ${toType`sojourn protect ${vm.name} --on ${holder} --keep 1`}`
     );
   }
 

@@ -19,7 +19,7 @@ const Schedule = z.strictObject({
     .int()
     .min(10)
     .max(365 * 86_400)
-    .describe("how often the host gets a recovery point; 60 unless given")
+    .describe("how often the host gets a recovery point; 60 for a new schedule unless given")
     .exactOptional(),
   ...METHODS.protect.params.pick({ keep: true, quiesce: true, bandwidth: true }).shape,
 });
@@ -30,13 +30,13 @@ export function replicationRoutes({ hostName, now }: { hostName: string; now(): 
       verb: "put",
       path: "/domains/{domain}/replication/{host}",
       role: "operate",
-      summary: "Replicate a VM to a host, or replace the schedule of that host",
+      summary: "Replicate a VM to a host, or change the given options of that host's schedule",
       body: Schedule,
       answers: { 200: Protected },
-      run: async ({ path: { domain = "", host = "" }, body: { everySeconds = 60, ...rest }, call }) => ({
-        status: 200,
-        body: await call("protect", { domain, host, everyMs: everySeconds * 1000, ...rest }, DETACHED),
-      }),
+      run: async ({ path: { domain = "", host = "" }, body: { everySeconds, ...rest }, call }) => {
+        const every = everySeconds !== undefined && { everyMs: everySeconds * 1000 };
+        return { status: 200, body: await call("protect", { domain, host, ...every, ...rest }, DETACHED) };
+      },
     }),
     route({
       verb: "delete",

@@ -67,12 +67,12 @@ async function keeperCalled(
 
 async function protect(
   deps: ApiDeps,
-  { domain: query, host: wanted, quiesce, ...schedule }: Api["protect"]["params"],
+  { domain: query, host: wanted, amends, isNamed, ...schedule }: Api["protect"]["params"],
 ): Promise<Api["protect"]["result"]> {
   const domain = await domainHere(deps, query);
   const { host, hostName } = hostCalled(deps, wanted);
-  const request = { host, name: hostName, ...schedule, ...(quiesce && { quiesce }) };
-  const keep = schedule.keep ?? (schedule.amends ? undefined : 1);
+  const request = { host, name: hostName, ...schedule, ...(amends && !isNamed && { keepsChoice: true }) };
+  const { keep } = schedule;
   const dropped = keep === undefined ? [] : await droppedNotes(deps, domain, { host, hostName, keep });
   const { name } = await deps.data().replication.protect(domain, request);
   await endFormerNamesakes(deps, domain, hostName);
@@ -92,7 +92,7 @@ async function protect(
         ]),
     ...((schedule.keep ?? 1) > 1
       ? [
-          `a move of ${name} to ${hostName} first sets the older points there aside, in a second copy of its disks; a failover loses them`,
+          `a move or a failover of ${name} to ${hostName} sets the older points there aside, in a second copy of its disks`,
         ]
       : []),
   ];

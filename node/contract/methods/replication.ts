@@ -9,7 +9,7 @@ import { Protected, Protection } from "../schemas/replication.ts";
 export const replicationMethods = {
   /**
    * Starts to replicate the running VM to another host. That host gets a recovery point (a snapshot of all disks) every
-   * `everyMs`. If the host has a schedule already, this replaces it.
+   * `everyMs`. If the host has a schedule already, only the given options change.
    */
   protect: method({
     params: z.strictObject({
@@ -21,17 +21,17 @@ export const replicationMethods = {
         .max(365 * DAY_MS)
         .describe("how often the host gets a point; one minute by default")
         .exactOptional(),
-      bandwidth: bandwidth.exactOptional(),
+      bandwidth: bandwidth.describe("an empty list ends the limit").exactOptional(),
       keep: z
         .int()
         .min(1)
         .max(KEEP_MAX, `a host keeps at most ${KEEP_MAX} points`)
-        .describe("how many points the host keeps; one by default")
+        .describe("how many points the host keeps; for a new schedule one, or as many as the host has")
         .exactOptional(),
       quiesce: z.boolean().describe("freeze the guest's file systems for each point").exactOptional(),
       amends: z
         .literal(true)
-        .describe("if the host has a schedule, change only the options that are given")
+        .describe("if the host stands in for another one, it goes on doing so")
         .exactOptional(),
       isNamed: z
         .literal(true)

@@ -1,6 +1,7 @@
 /** Schemas of replication: replicas and their recovery points. */
 
 import { z } from "zod";
+import { bandwidth } from "../fields.ts";
 import { Bytes, Count, Seconds, Time } from "./values.ts";
 
 const Point = z.strictObject({
@@ -32,6 +33,7 @@ export const Protection = z.strictObject({
   ).exactOptional(),
   keep: Count.describe("how many points it keeps; absent for one").exactOptional(),
   quiesce: z.boolean().describe("true if the guest's file systems are frozen for each point").exactOptional(),
+  bandwidth: bandwidth.readonly().describe("the limit for its points; absent for none").exactOptional(),
   notFrozen: z.string().describe("why they were not frozen for the last point").exactOptional(),
   point: Point.describe("the last point that is whole there; absent until the first one is").exactOptional(),
   kept: z

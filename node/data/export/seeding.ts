@@ -9,7 +9,6 @@ import { presentPoint } from "../../../storage/metadata/point-repository.ts";
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
 import type { Exported, Imported } from "../../contract/api.ts";
 import { NodeError } from "../../errors/errors.ts";
-import { REPEAT_SCHEDULE } from "../../errors/replication-errors.ts";
 import { isOff } from "../../hypervisors/hypervisor.ts";
 import { traitsOf } from "../../hypervisors/kinds.ts";
 import type { SeedingSide } from "../../ipc/seeding-side.ts";
@@ -205,7 +204,7 @@ export class Seeding implements SeedingSide {
     const elsewhere = "import it on the host that should get the replica";
     if (known?.owner === self && known.state !== "gone") refuse(`the VM itself is on ${hostName}`, elsewhere);
     if (source === self) refuse(`${hostName} is the host that exported it`, elsewhere);
-    const needless = `the file is not needed; on the VM's host, ${toType`sojourn protect ${known?.name ?? domain.name} --on ${hostName}`} and \`migrate\` send only what that replica lacks. If it is replicated there already, ${REPEAT_SCHEDULE}`;
+    const needless = `the file is not needed; on the VM's host, ${toType`sojourn protect ${known?.name ?? domain.name} --on ${hostName}`} and \`migrate\` send only what that replica lacks`;
     if (known !== undefined && known.generation > generation)
       refuse(
         `the export is outdated: it has generation ${generation} of the VM, and ${hostName} already knows generation ${known.generation}`,

@@ -70,7 +70,7 @@ async function orRefusePoint(
     const giveUp =
       held !== undefined && preciousOf(held, clock.wallMs()).some(isLast)
         ? `give that up with ${toType`sojourn purge ${name}`} there`
-        : `delete the older points with ${toType`sojourn protect ${name} --on ${host} --keep 1`}, with the schedule's other options`;
+        : `delete the older points with ${toType`sojourn protect ${name} --on ${host} --keep 1`}`;
     const reason =
       missing === undefined
         ? `the VM has other disks now, and this host cannot set aside ${what}: ${why}; free some space there, or ${giveUp}`

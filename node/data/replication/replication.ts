@@ -40,7 +40,7 @@ import { ownEndOf } from "./own-end.ts";
 import { PointSources } from "./point-sources.ts";
 import { PointRefused } from "./point-talk.ts";
 import { afterLayers, type ReplicaLayersDeps } from "./replica-layers.ts";
-import { type CheckDeps, hasLostPoint, isAmong, replacedProblem } from "./resting-checks.ts";
+import { type CheckDeps, hasLostPoint, isAmong, pointsCountOf, replacedProblem } from "./resting-checks.ts";
 import {
   isScheduled,
   isTooOldForFailover,
@@ -126,12 +126,12 @@ export class Replication {
   }
 
   /**
-   * Starts sending points of the VM to another host, or changes that host's schedule. Throws PROTECTION_REFUSED if the
+   * Starts sending points of the VM to another host, or changes the named options of its schedule. Throws PROTECTION_REFUSED if the
    * host cannot keep the replica, and GUEST_AGENT.
    */
   async protect(
     query: string,
-    { name, isUnasked, amends, isNamed, ...request }: ReplicationRequest,
+    { name, isUnasked, keepsChoice, ...request }: ReplicationRequest,
   ): Promise<DomainRecord> {
     const { domains, metadata, self, hostName, freezer } = this.#deps;
     const { host } = request;
@@ -142,8 +142,11 @@ export class Replication {
     await this.#load(id);
     const all = await schedulesOf(this.#deps, id);
     const known = all.find((each) => each.host === host);
-    const amended = amends && known?.everyMs !== undefined ? known : undefined;
-    const { everyMs = DEFAULT_EVERY_MS, keep = 1, quiesce, bandwidth } = { ...amended, ...request };
+    const amended = known?.everyMs !== undefined ? known : undefined;
+    const { everyMs = DEFAULT_EVERY_MS, quiesce, bandwidth } = { ...amended, ...request };
+    // A new schedule must not delete the points that an ended one has left.
+    const left = (request.keep ?? amended ?? isUnasked) ? 1 : await pointsCountOf(this.#deps, host, id);
+    const keep = request.keep ?? Math.max(known?.keep ?? 1, left);
     if (known === undefined && all.length >= SCHEDULES_MAX)
       throw usage(
         `${domain.name} has been replicated to ${SCHEDULES_MAX} hosts, which is the limit; name one of them`,
@@ -167,7 +170,7 @@ export class Replication {
       };
     });
     // A stand-in stays one until the operator names it.
-    if (amended === undefined || isNamed)
+    if (amended === undefined || !keepsChoice)
       await changeChoices(this.#deps, domain, (choices) => choices.filter((each) => each.host !== host));
     const { point, state } = (await metadata.replications.list(id)).find((each) => each.host === host) ?? {};
     const record: ScheduledRecord = {
@@ -183,7 +186,7 @@ export class Replication {
     const schedule = this.#schedule(record, more);
     // A point from before the last adoption cannot be used for failover, so send a new one at once.
     if (isOffState(domain.state) || (point !== undefined && point.generation < domain.generation)) {
-      const isAsked = isOffState(domain.state) && amended === undefined;
+      const isAsked = isOffState(domain.state);
       Object.assign(schedule, { isAsked, dueAtMs: this.#deps.clock.nowMs() });
       this.#plan(id);
     }

@@ -1,6 +1,7 @@
 /** Checks that decide whether a replica needs a recovery point that is not due, as when its VM is off. */
 
 import { toType } from "../../../protocol/command-text.ts";
+import { KEEP_MAX } from "../../../protocol/limits.ts";
 import type { Point } from "../../../protocol/messages.ts";
 import { isSamePoint } from "../../../protocol/points/kept.ts";
 import { nameOfPoint } from "../../../protocol/points/messages.ts";
@@ -8,7 +9,6 @@ import type { Metadata } from "../../../storage/metadata/metadata.ts";
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
 import { isReplaced } from "../../../storage/metadata/replaced-vbd.ts";
 import { untilAborted } from "../../../storage/turns.ts";
-import { REPEAT_SCHEDULE } from "../../errors/replication-errors.ts";
 import type { HeldPoints } from "../../ipc/held-points.ts";
 import type { Clock } from "../../system/clock.ts";
 import type { WithGate } from "../domains/disks/gate/gate.ts";
@@ -37,6 +37,12 @@ export async function hasLostPoint(
   return held !== undefined && !isSamePoint(held.exact, point);
 }
 
+/** Returns the `keep` that covers all points that the host has; 0 if it does not answer. */
+export async function pointsCountOf({ pointsOf }: CheckDeps, host: string, domain: string): Promise<number> {
+  const { points = [] } = (await pointsOf(host, domain).catch(() => undefined)) ?? {};
+  return Math.min(KEEP_MAX, points.filter(({ ownEndUntilMs }) => ownEndUntilMs === undefined).length);
+}
+
 /** Whether a host has listed this point as one that can be adopted. */
 export function isAmong(point: Point, { points }: HeldPoints): boolean {
   return points.some(
@@ -63,7 +69,7 @@ export async function replacedProblem(
       (await domains.vbds.gate.examine(vbd)).foreign !== undefined;
     if (!isOther) continue;
     const again = toType`sojourn protect ${name} --on ${await nameOf(host)}`;
-    return `another program wrote the disk ${vbd.name}, so the replica may be newer; a start of the VM overwrites the replica, and so does ${again} (${REPEAT_SCHEDULE})`;
+    return `another program wrote the disk ${vbd.name}, so the replica may be newer; a start of the VM overwrites the replica, and so does ${again}`;
   }
   return undefined;
 }

@@ -81,7 +81,7 @@ export function lookOf(
   copies: LackingCopies | undefined,
 ): ReplicaStatus {
   const { record, more, isLast, notFrozen, refusals = 0 } = schedule;
-  const { host, everyMs, point } = record;
+  const { host, everyMs, point, bandwidth } = record;
   const leftBytes = sending?.leftBytes ?? schedule.layerBytesLeft;
   const comparison = sending?.comparison;
   const problem =
@@ -93,6 +93,7 @@ export function lookOf(
     host,
     everyMs,
     ...more,
+    ...(bandwidth && { bandwidth }),
     ...(point && { point }),
     ...(problem !== undefined && { problem }),
     ...(refusals > PASSING_REFUSALS_MAX && { isRefused: true }),

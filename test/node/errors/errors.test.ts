@@ -382,13 +382,3 @@ test("a host that is sent a domain which it counts as its own does not say that 
   expect(message).toMatch(/^beta still counts web as its own/);
   expect(remedy).toContain("sojourn recover web");
 });
-
-test("advice to ask for a point says that `protect` replaces the schedule", () => {
-  const { remedy } = new NodeError("POINT_CHANGED", {
-    domain: "web",
-    host: "beta",
-    point: "7.4",
-    way: "repair",
-  });
-  expect(remedy).toMatch(/protect web --on beta.*without --keep/);
-});

@@ -337,7 +337,7 @@ test("replication and failover are set and ended over HTTP, by the role operate 
   const tooOften = { ...operate, method: "PUT", body: { everySeconds: 1 } };
   expect(await http.ask("/api/v1/domains/web/replication/beta", tooOften)).toMatchObject({ status: 400 });
   expect(asked).toEqual([
-    { method: "protect", domain: "web", host: "beta", everyMs: 60_000 },
+    { method: "protect", domain: "web", host: "beta" },
     { method: "protect", domain: "web", host: "beta", everyMs: 10_000, keep: 3 },
     { method: "unprotect", domain: "web", host: "beta" },
     { method: "unprotect", domain: "web" },

@@ -1,11 +1,11 @@
-/** `protect --auto` amends a schedule, where `protect --on` replaces it. */
+/** `protect` changes only the options that it names, and so deletes no recovery point unasked. */
 
 import { expect, test } from "vitest";
 import { changeChoices, choicesOf } from "../../../../node/data/replicas/choices.ts";
 import { NO_LOG } from "../../../../node/system/log.ts";
 import { startHosts } from "../data-hosts.ts";
 
-test("an amended schedule keeps the options that are not named, and a replaced one does not", async () => {
+test("a schedule keeps the options that are not named", async () => {
   const { alpha, beta } = await startHosts();
   const id = await alpha.create();
   const bandwidth = [{ bytesPerSecond: 1 << 30 }];
@@ -16,11 +16,29 @@ test("an amended schedule keeps the options that are not named, and a replaced o
       .schedules;
     return schedule;
   };
-  expect(await changed({ amends: true })).toEqual({ everyMs: 3_600_000, keep: 3, bandwidth });
-  expect(await changed({ amends: true, everyMs: 120_000 })).toEqual({ everyMs: 120_000, keep: 3, bandwidth });
-  expect(await changed({ amends: true, keep: 2 })).toEqual({ everyMs: 120_000, keep: 2, bandwidth });
-  expect(await changed({})).toEqual({ everyMs: 60_000 });
+  expect(await changed({})).toEqual({ everyMs: 3_600_000, keep: 3, bandwidth });
+  expect(await changed({ everyMs: 120_000 })).toEqual({ everyMs: 120_000, keep: 3, bandwidth });
+  expect(await changed({ keep: 2 })).toEqual({ everyMs: 120_000, keep: 2, bandwidth });
+  expect(await changed({ keep: 1, bandwidth: [] })).toEqual({ everyMs: 120_000 });
 });
+
+test.each(["remembers", "has forgotten"])(
+  "a new schedule keeps the points of an ended one that the VM's host %s",
+  async (how) => {
+    const { alpha, beta } = await startHosts();
+    const id = await alpha.create();
+    await alpha.protect(id, beta, { keep: 3 });
+    await alpha.point(id);
+    await alpha.point(id);
+    await alpha.service.replication.unprotect(id, "beta");
+    const terms = (await alpha.parts.metadata.terms.get(id))!;
+    if (how !== "remembers")
+      await alpha.parts.metadata.journal.commit({ terms: { ...terms, schedules: [] } });
+    await alpha.protect(id, beta);
+    await alpha.point(id);
+    expect((await beta.parts.points.list(id)).map(({ name }) => name)).toEqual(["1.4", "1.3", "1.2"]);
+  },
+);
 
 test("a stand-in with an amended schedule stays one, unless the operator has named it", async () => {
   const { alpha, beta } = await startHosts();
@@ -30,8 +48,8 @@ test("a stand-in with an amended schedule stays one, unless the operator has nam
   const deps = { domains, paths, log: NO_LOG };
   const record = await domains.mine(id);
   await changeChoices(deps, record, () => [{ host: "beta", chosen: "alpha", home: "beta" }]);
-  await replication.protect(id, { host: "beta", name: "beta", amends: true });
+  await replication.protect(id, { host: "beta", name: "beta", keepsChoice: true });
   expect(choicesOf(deps, record)).toHaveLength(1);
-  await replication.protect(id, { host: "beta", name: "beta", amends: true, isNamed: true });
+  await replication.protect(id, { host: "beta", name: "beta" });
   expect(choicesOf(deps, record)).toEqual([]);
 });

@@ -206,7 +206,7 @@ test("a replica behind a slow link holds up neither another replica's points nor
   await expect.poll(() => replication.look(ID)[1]?.point?.number).toBeGreaterThan(3);
   await replication.unprotect("web", "beta");
   // Neither `protect` nor `--off` for beta has interrupted gamma's first copy.
-  expect(look()).toEqual({ host: "gamma", everyMs: 3_600_000, leftBytes: 4096 });
+  expect(look()).toEqual({ host: "gamma", everyMs: 3_600_000, bandwidth, leftBytes: 4096 });
 });
 
 test("points go on during backups, each backup keeps its instant, and all end when the disks are needed", async () => {

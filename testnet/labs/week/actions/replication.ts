@@ -9,9 +9,6 @@ import { HOSTS, isFast, type Model } from "../model.ts";
 import type { Operator } from "../operator.ts";
 import { command, OWNER, optionOf, type Step, step } from "../steps.ts";
 
-const SCHEDULE_OPTIONS = ["--every", "--bandwidth", "--keep", "--quiesce"];
-/** The operator types the flags' former names, and remedies name today's. */
-
 /** A small image has its tables in its first five clusters. */
 const QCOW2_DATA_START = 5 << 16;
 
@@ -25,9 +22,10 @@ const protect: Action = {
       return typed(`--off ${dice.pick([...schedules.keys(), "all"])}`);
     if (hasFailover && dice.chance(0.1)) return typed("--no-failover");
     const on = `--on ${dice.pick(model.others)} --every ${dice.pick(["1h", "1h", "10s"])}`;
-    const keep = dice.pick(["", "", "--keep 2", "--keep 3"]);
+    const keep = dice.pick(["", "--keep 1", "--keep 2", "--keep 3"]);
+    const usual = model.wasThrottled ? "--bandwidth unlimited" : "";
     return typed(
-      `${on} ${keep} ${dice.chance(0.2) ? "--failover" : dice.chance(0.05) ? "--bandwidth 1KiB" : ""}`,
+      `${on} ${keep} ${dice.chance(0.2) ? "--failover" : dice.chance(0.05) ? "--bandwidth 1KiB" : usual}`,
     );
   },
   isPossible(model, step) {
@@ -51,12 +49,15 @@ const protect: Action = {
     if (off === "all" || step.words.includes("--no-failover")) vm.hasFailover = false;
     // Without --on, --failover chooses the host for a replica.
     if (on === undefined) return step.words.includes("--failover") ? adoptSettings(operator) : undefined;
-    const isThrottled = step.words.includes("--bandwidth");
+    const [before, limit, every] = [
+      vm.schedules.get(on),
+      optionOf(step, "--bandwidth"),
+      optionOf(step, "--every"),
+    ];
+    const isThrottled = limit === undefined ? before?.isThrottled === true : limit !== "unlimited";
+    const everySeconds = every === undefined ? (before?.everySeconds ?? 60) : parseDuration(every)! / 1000;
     model.choices.chose(on);
-    const has = (words: readonly string[]): boolean => step.words.some((word) => words.includes(word));
-    const isKept = vm.schedules.has(on) && has(["--failover", "--no-failover"]) && !has(SCHEDULE_OPTIONS);
-    const everySeconds = parseDuration(optionOf(step, "--every") ?? "1m")! / 1000;
-    if (!isKept) vm.schedules.set(on, { everySeconds, isThrottled });
+    vm.schedules.set(on, { everySeconds, isThrottled });
     model.wasThrottled ||= isThrottled;
     if (!receivers(operator).includes(on)) return;
     await untilPoint(operator, on, 0);
