@@ -18,7 +18,7 @@ export type Maintenance = { sinceMs: number; by: string; run?: string };
 
 export type HostLabels = { labels: Labels; maintenance?: Maintenance };
 
-/** The host that a VM has left for maintenance, and that may fetch it back. Version 0.5.0 keeps only the first two fields. */
+/** The host that a VM has left for maintenance, and that may fetch it back. */
 export type Home = {
   host: string;
   untilMs: number;

@@ -2,8 +2,7 @@
  * Says which layers a VM has. A layer is a read-only file that is named by its contents: the base image of a qcow2
  * disk, a CD, or a kernel. It travels to a host once, and all VMs there share it (PROTOCOL.md §10.8).
  *
- * A VM's settings list its layers, in `layers`. Earlier versions of Sojourn do not know this setting, so they neither
- * start nor take such a VM.
+ * A VM's settings list its layers, in `layers`.
  */
 
 export type LayerFormat = "raw" | "qcow2";
@@ -81,10 +80,7 @@ export function withLayers(config: string, layers: readonly UsedLayer[]): string
   return JSON.stringify(layers.length === 0 ? settings : { ...settings, layers });
 }
 
-/**
- * Removes the CD and kernel layers from the VM's settings, for older hosts, which need their own copies of these files.
- * Base images stay, so that an older host refuses a VM that has any.
- */
+/** Removes the CD and kernel layers from the VM's settings. Base images stay. */
 export function withoutFileLayers<Domain extends { config: string }>(domain: Domain): Domain {
   return { ...domain, config: withLayers(domain.config, diskLayersOf(domain)) };
 }

@@ -96,21 +96,21 @@ export type Lack = { host: HostId; point: Point; blocks: readonly BlockBitmap[] 
 export type PointsLost = { points: readonly string[]; reason: string };
 
 export type SourceMessage =
-  /** Follows `schedules`. No state machine gets this message, and an older host skips it. */
+  /** Follows `schedules`. No state machine gets this message. */
   | { type: "choices"; choices: readonly Choice[] }
   /**
    * Follows `schedules` if the VM was ever exported to a file, from which any member may adopt it. No state machine gets
-   * this message, and an older host skips it.
+   * this message.
    */
   | { type: "exported" }
   /**
    * Says what the other replicas lacked when the VM was handed over. Answers `synchronised`. No state machine gets this
-   * message, and an older host skips it.
+   * message.
    */
   | { type: "lacks"; lacks: readonly Lack[] }
   /**
-   * Says whether the operator had the guest paused at the freeze, which overrides `begin`. Sent before each `prepare`,
-   * only to a destination with the ability `guest-state`. No state machine gets this message.
+   * Says whether the operator had the guest paused at the freeze, which overrides `begin`. Sent before each `prepare`.
+   * No state machine gets this message.
    */
   | { type: "guest-state"; isPaused: boolean }
   /**
@@ -120,7 +120,7 @@ export type SourceMessage =
   | { type: "drop-points" }
   /**
    * Tells the destination which hosts get regular recovery points of the VM, so that it can go on sending them. No
-   * state machine gets this message, and an older host skips it.
+   * state machine gets this message.
    */
   | { type: "schedules"; domain: DomainId; generation: Generation; schedules: readonly Schedule[] }
   /**
@@ -288,7 +288,7 @@ export type DestinationMessage =
     }
   /**
    * Names the optional parts of the protocol that the destination has, before any other answer of a session. A source
-   * ignores names that it does not know, and an older source skips the message.
+   * ignores names that it does not know.
    */
   | { type: "abilities"; names: readonly string[] }
   /**
@@ -343,7 +343,7 @@ export type DestinationMessage =
   | { type: "failed"; code: string; reason: string }
   /**
    * The destination owns the VM but cannot continue for now, and will try again (disk full, hypervisor refuses).
-   * Information for users: it changes no state, and an older source skips it.
+   * Information for users: it changes no state.
    */
   | { type: "held-up"; reason: string }
   /**

@@ -200,8 +200,7 @@ function read(octets: Uint8Array): Placement {
   if (from.name("label", LABEL.length) !== LABEL)
     throw badField("placement.label", "the data is not a record of a VM's location");
   const domain = from.name("domain", ID_LENGTH_MAX);
-  // Replace an invalid name by the id, instead of refusing the record. A refusal would hide the VM, and would blame the
-  // hosts of earlier versions that relay such records.
+  // Replace an invalid name by the id, instead of refusing the record. A refusal would hide the VM.
   const name = domainNameOrId(domain, from.name("name", NAME_LENGTH_MAX));
   const host = from.name("host", ID_LENGTH_MAX);
   const hostName = hostNameOrId(host, from.name("host_name", NAME_LENGTH_MAX));

@@ -2,7 +2,7 @@
  * Says which disks of a VM are qcow2 images.
  *
  * A VM's settings name them, in `qcow2`. A file's contents never decide it, because a guest may write anything to a raw
- * disk. Earlier versions of Sojourn do not know this setting, so they neither start nor take such a VM.
+ * disk.
  */
 
 /** The names of the VM's disks that are qcow2 images. The hypervisor's adapter checks the setting. */

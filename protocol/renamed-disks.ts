@@ -3,8 +3,7 @@
  * name* stays the same on all hosts, so each finds its copy by that. It only chooses the file: the blocks of a renamed
  * disk are always compared.
  *
- * First names are noted as a comment in the VM's XML, because earlier versions refuse settings that they do not know.
- * Those versions drop the comment.
+ * First names are noted as a comment in the VM's XML, because hosts refuse settings that they do not know.
  */
 
 import { xmlIn } from "./unsaved-disks.ts";

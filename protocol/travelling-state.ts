@@ -1,7 +1,6 @@
 /**
  * A VM that its operator has paused, or that is off, is sent with its config wrapped in an object that names its state,
- * such as `{"paused": …}`. Without this, a host of an earlier version would let the VM run. Such a host does not know
- * this setting, and so refuses the VM before anything is sent.
+ * such as `{"paused": …}`.
  */
 
 import type { DomainDescription } from "./messages.ts";

@@ -1,6 +1,6 @@
 /**
  * Notes in a libvirt VM's settings which of its disks a recovery point or a backup lacks, so that each later reader can
- * say so. The note is a comment before the machine's XML, because earlier versions refuse settings that they do not know.
+ * say so. The note is a comment before the machine's XML, because hosts refuse settings that they do not know.
  */
 
 const NOTE = /^<!-- disks not saved: ([\w ]{1,1024}) -->\n/;

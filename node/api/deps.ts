@@ -40,7 +40,7 @@ export type ApiDeps = {
   startedAtMs: number;
   metadata: Metadata;
   cluster: Cluster;
-  hostCluster: Pick<HostCluster, "invite" | "join" | "unaware">;
+  hostCluster: Pick<HostCluster, "invite" | "join" | "compareOperator">;
   peers: Peers;
   /** Knows how to reach hosts behind NAT, and what this host relays. */
   reach: Reach;

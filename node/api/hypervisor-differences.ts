@@ -1,6 +1,5 @@
 /** Asks another host what its hypervisor lacks to run a VM. */
 
-import { layersOf, withoutFileLayers } from "../../protocol/layers.ts";
 import type { DomainRecord } from "../../storage/metadata/records.ts";
 import { untilAborted } from "../../storage/turns.ts";
 import type { HostAsker } from "../control/peers/host-requests.ts";
@@ -37,11 +36,7 @@ export async function hypervisorDifferences(
   try {
     const asker = await asked;
     const signal = AbortSignal.timeout(ANSWER_MS);
-    return await asker.differences({ domain, needs }, signal).catch((error: unknown) => {
-      if (layersOf(domain).length === 0) throw error;
-      // A host of an earlier version gets the VM without the layers of its CDs and kernels.
-      return asker.differences({ domain: withoutFileLayers(domain), needs }, signal);
-    });
+    return await asker.differences({ domain, needs }, signal);
   } catch {
     return [];
   }

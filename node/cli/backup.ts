@@ -106,7 +106,7 @@ async function recorded(
   { domain, folder }: { domain: string; folder?: string },
   work: () => Promise<Backup>,
 ): Promise<void> {
-  // Ignore the error: the daemon is down or of an earlier version, and that does not change the backup's result.
+  // Ignore the error: the daemon is down, and that does not change the backup's result.
   const note = (params: Api["note-backup"]["params"]): Promise<unknown> =>
     client.call("note-backup", params).catch(() => undefined);
   const beganAt = new Date().toISOString();

@@ -4,7 +4,6 @@ import { type Command, InvalidArgumentError } from "commander";
 import { conflictIn, IF_BUSY, type IfBusy } from "../../protocol/pause-policy.ts";
 import { type BusyOptions, DAY_MS } from "../contract/fields.ts";
 import { parseDuration } from "../system/durations.ts";
-import { UsageError } from "./output.ts";
 
 export type BusyCliOptions = { maxDowntime?: number; ifBusy?: IfBusy[] };
 
@@ -17,18 +16,9 @@ export function withBusyOptions(
     .option("--if-busy <choices>", `if its pause would be too long: ${choices}`, ifBusy);
 }
 
-/** Returns only the options that were typed, because daemons of earlier versions refuse them. */
+/** Returns only the options that were typed. */
 export function busyParamsOf({ maxDowntime, ifBusy }: BusyCliOptions): BusyOptions {
   return { ...(maxDowntime !== undefined && { downtimeMaxMs: maxDowntime }), ...(ifBusy && { ifBusy }) };
-}
-
-/** Adds an explanation if an older daemon refused these options. Returns any other error unchanged. */
-export function explainedIfOld(error: unknown, options: BusyCliOptions): unknown {
-  const isRefused = (error as { code?: string }).code === "CONTROL_BAD_PARAMS";
-  if (!isRefused || Object.keys(busyParamsOf(options)).length === 0) return error;
-  return new UsageError(
-    "the VM's host runs an earlier version, which knows neither --max-downtime nor --if-busy: update it, or leave them out",
-  );
 }
 
 function downtime(text: string): number {

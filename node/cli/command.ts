@@ -73,20 +73,12 @@ export function printResult<T>(options: ApiOptions, result: T, toText: (result: 
   else process.stdout.write(toText(result));
 }
 
-/**
- * Calls a method for a VM, whichever host has it. If the daemon is of an earlier version, the call reaches only VMs of
- * its own host.
- */
-export async function callAnywhere<M extends FarMethod>(
+/** Calls a method for a VM, whichever host has it. */
+export function callAnywhere<M extends FarMethod>(
   client: ControlClient,
   method: M,
   params: Api[M]["params"],
   options: CallOptions<M> = {},
 ): Promise<Api[M]["result"]> {
-  try {
-    return await client.call(method, { ...params, anywhere: true }, options);
-  } catch (error) {
-    if ((error as { code?: string }).code !== "CONTROL_BAD_PARAMS") throw error;
-    return client.call(method, params, options);
-  }
+  return client.call(method, { ...params, anywhere: true }, options);
 }

@@ -117,7 +117,7 @@ async function refuseLostDestination({ call, to, nearest }: DrainPlan): Promise<
 
 async function drain({ client, from, to, options }: Plan): Promise<void> {
   const isHostStopping = isUnitStopping();
-  // A daemon of an earlier version does not know this method, and goes on taking VMs from other hosts.
+  // Ignore the error: the VMs must be shut down all the same.
   if (isHostStopping && from.self) await client.call("host-stopping", {}).catch(() => undefined);
   const plan: DrainPlan = {
     call: (method, params, how) => client.call(method, params, how),
@@ -130,9 +130,7 @@ async function drain({ client, from, to, options }: Plan): Promise<void> {
     stopsUnmovable: isHostStopping || !options.allOrNone,
     includesSuspended: true,
     isHostStopping,
-    // The daemon puts the migrations into a queue. One of an earlier version has no queue, so ask it for one at a time.
-    movesAtOnce: from.hasQueue ? MOVES_AT_ONCE : 1,
-    noteStopped: ({ id, name }) => from.notes.add({ domain: id, name }),
+    movesAtOnce: MOVES_AT_ONCE,
   };
   if (options.dryRun || !plan.stopsUnmovable) {
     const moves = await plannedMoves(plan, { own: from.own, measure: options.measure === true });
@@ -194,7 +192,7 @@ async function isInTurn(client: ControlClient): Promise<boolean> {
   return members.some(({ self, maintenance }) => self && maintenance?.run !== undefined);
 }
 
-/** Names the networks that suffer when the host goes down. A daemon of an earlier version has none. */
+/** Names the networks that suffer when the host goes down. */
 async function networkNotes({ call, from }: DrainPlan): Promise<string[]> {
   const networks = await call("networks", {}).catch(() => []);
   return dependingOn(networks, from.host).map(({ says, remedy }) => (remedy ? `${says}; ${remedy}` : says));

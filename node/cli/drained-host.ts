@@ -23,14 +23,13 @@ export type DrainedHost = Pick<HostRow, "host" | "hostName" | "self"> & {
   listed: readonly DomainRow[];
   own: readonly DomainRow[];
   notes: Notes;
-  hasQueue: boolean;
   /** The message if no VM runs on the host. */
   none: string;
 };
 
 /** Finds the host, by default this one. Throws HOST_UNKNOWN, HOST_AMBIGUOUS. */
 export async function drainedHost(client: ControlClient, query: string | undefined): Promise<DrainedHost> {
-  const { host: id, hostName, dataDir, migrationsAtOnceMax } = await client.call("info", {});
+  const { host: id, hostName, dataDir } = await client.call("info", {});
   const here = { host: id, hostName, self: true };
   const there = query === undefined ? here : namedHost(await client.call("hosts", {}), query);
   const listed = await client.call("list", {});
@@ -42,7 +41,6 @@ export async function drainedHost(client: ControlClient, query: string | undefin
     self,
     listed,
     own,
-    hasQueue: migrationsAtOnceMax !== undefined,
   };
   if (self) {
     const notes = notesIn(join(dataDir, "drained.json"));

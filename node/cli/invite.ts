@@ -65,7 +65,7 @@ function formatReach({ isPrivate, relays }: Pick<Invitation, "isPrivate" | "rela
     return "Only hosts that reach this private network can use it: no member with a public address is connected. For a host behind another router, forward TCP 4701 and 4702 to a member and set its control.announce and data.announce, or set router.openPorts there\n";
   }
   if (relays === undefined) return "";
-  return `This host is behind NAT, so the new one reaches it through ${printable(relays.join(" or "))}; a Sojourn before 0.4.0 refuses the token\n`;
+  return `This host is behind NAT, so the new one reaches it through ${printable(relays.join(" or "))}\n`;
 }
 
 function formatInvitations(rows: readonly InvitationRow[]): string {

@@ -5,13 +5,13 @@
 
 import type { Command } from "commander";
 import { toType } from "../../protocol/command-text.ts";
-import type { Api, BandwidthRule, HopReport, MigrateOptions } from "../contract/api.ts";
+import type { Api, BandwidthRule, HopReport } from "../contract/api.ts";
 import type { ControlClient } from "../contract/client.ts";
 import { namedHost } from "../contract/named-host.ts";
 import { replicationNotes } from "../contract/replication-notes.ts";
 import { formatSize } from "../system/sizes.ts";
 import { bandwidth, duration, integer } from "./arguments.ts";
-import { type BusyCliOptions, busyParamsOf, explainedIfOld, withBusyOptions } from "./busy-options.ts";
+import { type BusyCliOptions, busyParamsOf, withBusyOptions } from "./busy-options.ts";
 import { chosenHost } from "./chosen-host.ts";
 import { type ApiOptions, addApiCommand, callAnywhere, printResult, withClient } from "./command.ts";
 import { formatCount, formatDuration, formatExpected, formatOrdinal, formatPercent } from "./format.ts";
@@ -190,7 +190,7 @@ async function migrateAmongOthers(client: ControlClient, { name }: Selected, wis
   } catch (cause) {
     if (detach.signal.aborted) return { text: `${printable(`the migration of ${name} to ${to} goes on`)}\n` };
     // A VM that is there already counts as arrived, so the command can be repeated after a failure.
-    if ((cause as { code?: string }).code !== "MIGRATION_TO_SELF") throw explainedIfOld(cause, options);
+    if ((cause as { code?: string }).code !== "MIGRATION_TO_SELF") throw cause;
     return { text: `${printable(`${name} is on ${to} already`)}\n` };
   }
 }
@@ -204,8 +204,7 @@ async function warningsOf(
   { domain, to, options }: Wish,
   how: { signal?: AbortSignal } = {},
 ): Promise<string[]> {
-  // Ignore a failure of this call. Daemons of earlier versions do not know the method `differences`. Any other problem
-  // will also appear in the migration itself, which reports it.
+  // Ignore a failure of this call: the migration itself meets the same problem, and reports it.
   const differences = await client
     .call("differences", { domain, to, ...(options.forceCpu && { forceCpu: true }) }, how)
     .catch(() => []);
@@ -243,7 +242,7 @@ async function migrate(client: ControlClient, { domain, to, options }: Wish): Pr
     printResult(options, report, formatReport);
   } catch (cause) {
     printer.end();
-    if (!leave.signal.aborted) throw explainedIfOld(cause, options);
+    if (!leave.signal.aborted) throw cause;
     const how = place === undefined ? "goes on" : `waits for its turn, as the ${formatOrdinal(place)}`;
     process.stderr.write(
       `detached: the migration of ${printable(domain)} to ${printable(to)} ${how}.\n` +
@@ -258,7 +257,6 @@ function paramsOf({ domain, to, options }: Wish): Api["migrate"]["params"] {
   return {
     domain,
     to,
-    // Daemons of earlier versions refuse the parameter `first`, so send it only if it is set.
     ...(first === true && { first }),
     ...(options.forceCpu && { forceCpu: true }),
     options: {
@@ -267,22 +265,10 @@ function paramsOf({ domain, to, options }: Wish): Api["migrate"]["params"] {
       ...(slowWrites === undefined ? {} : { writeSlowdownMax: slowWrites / 100 }),
       ...(within === undefined ? {} : { withinSeconds: Math.max(1, within / 1000) }),
       ...(options.dropPoints === true && { dropPoints: true }),
-      ...limitOf(bandwidth),
+      ...(bandwidth && { bandwidth: [...bandwidth] }),
       ...busyParamsOf(options),
     },
   };
-}
-
-/**
- * Returns the migration's speed limit as an option of the daemon's method `migrate`. There are two such options.
- * Earlier daemons know only the older one, which holds a single limit for all hours, so this function uses the older
- * one where it is enough.
- */
-function limitOf(rules: readonly BandwidthRule[] | undefined): MigrateOptions {
-  if (rules === undefined) return {};
-  const [first] = rules;
-  const isForAllHours = first !== undefined && first.hours === undefined;
-  return isForAllHours ? { bandwidthMaxBytesPerSecond: first.bytesPerSecond } : { bandwidth: [...rules] };
 }
 
 /** Returns the function that prints the progress. With --json, it prints only if stderr is a terminal. */

@@ -94,20 +94,13 @@ async function readPassphrase(question: string): Promise<string> {
   return text.replace(/\r?\n$/, "");
 }
 
-function formatReport({ key, waiting, unaware }: OperatorReport): string {
+function formatReport({ key, waiting }: OperatorReport): string {
   if (key === undefined) return "no operator's key: every member admits and revokes\n";
   return formatFields([
     ["operator's key", `${key}: it alone admits and revokes`],
     ...waiting.map(
       ({ host, hostName, byName }) =>
         ["not allowed", `${hostName} (${host}), which ${byName} admitted: --allow lets it in`] as const,
-    ),
-    ...unaware.map(
-      (name) =>
-        [
-          "not bound",
-          `${name} runs an earlier version, which ignores the operator's key: upgrade it`,
-        ] as const,
     ),
   ]);
 }

@@ -5,10 +5,9 @@
 import type { Command } from "commander";
 import { toType } from "../../protocol/command-text.ts";
 import type { Forecast, HostDifference, PlanRow, PlanVbd } from "../contract/api.ts";
-import { planNearest } from "../contract/nearest-host.ts";
 import { replicationNotes } from "../contract/replication-notes.ts";
 import { formatSize } from "../system/sizes.ts";
-import { type BusyCliOptions, busyParamsOf, explainedIfOld, withBusyOptions } from "./busy-options.ts";
+import { type BusyCliOptions, busyParamsOf, withBusyOptions } from "./busy-options.ts";
 import { type ApiOptions, addApiCommand, printResult, withClient } from "./command.ts";
 import { formatFittingTable } from "./fitting-table.ts";
 import { formatCount, formatDuration, formatExpected, formatRough } from "./format.ts";
@@ -66,17 +65,12 @@ export function addPlan(program: Command): void {
     .action((domain: string, options: PlanOptions) =>
       withClient(options, async (client) => {
         const isForAll = options.all === true || options.json === true;
-        // Daemons of earlier versions refuse the parameter `measure`, so send it only if it is set.
         const params = {
           domain,
           ...(options.measure === true && { measure: true }),
           ...busyParamsOf(options),
         };
-        const rows = await planNearest(client, { ...params, ...(!isForAll && { nearest: NEAREST }) }).catch(
-          (error: unknown) => {
-            throw explainedIfOld(error, options);
-          },
-        );
+        const rows = await client.call("plan", { ...params, ...(!isForAll && { nearest: NEAREST }) });
         // Subtract one for the VM's own host, which `hosts` lists but the plan does not.
         const left =
           isForAll || rows.length < NEAREST ? 0 : (await client.call("hosts", {})).length - 1 - rows.length;

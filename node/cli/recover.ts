@@ -5,7 +5,6 @@
 
 import { type Command, InvalidArgumentError } from "commander";
 import type { RecoverReport } from "../contract/api.ts";
-import { ownName } from "../system/own-user.ts";
 import { type ApiOptions, addApiCommand, printResult, withClient } from "./command.ts";
 import { printable } from "./output.ts";
 
@@ -52,15 +51,13 @@ async function recover(domain: string, options: RecoverOptions): Promise<void> {
   if ((althoughAlive || althoughOlder) && !adopt)
     throw new InvalidArgumentError("--although-alive and --although-older need --adopt");
   if (point !== undefined && !adopt) throw new InvalidArgumentError("--point needs --adopt");
-  // Only daemons of earlier versions read this name. Later ones ask the kernel which user has connected.
-  const user = ownName();
   await withClient(options, async (client) => {
     const insists = {
       ...(althoughAlive && { althoughAlive }),
       ...(althoughOlder && { althoughOlder }),
       ...(point !== undefined && { point }),
     };
-    const params = reason === undefined ? { domain } : { domain, adopt: { reason, user, ...insists } };
+    const params = reason === undefined ? { domain } : { domain, adopt: { reason, ...insists } };
     const report = await client.call("recover", params);
     printResult(options, report, formatReport);
     if (report.decision === "wait" || report.decision === "conflict") process.exitCode = EXIT_UNDECIDED;

@@ -55,8 +55,8 @@ const NAMES: Readonly<Record<string, string>> = {
 const SHOWN_CHARACTERS_MAX = 40;
 
 /**
- * Returns USAGE if a value in `params` breaks a rule of the method. Else returns undefined: the daemon is of an earlier
- * version and lacks a parameter, or the command has built a wrong request.
+ * Returns USAGE if a value in `params` breaks a rule of the method. Else returns undefined: the daemon has not been
+ * restarted since an update and lacks a parameter, or the command has built a wrong request.
  */
 export function usageErrorOf(method: ApiMethod, params: unknown): Error | undefined {
   for (const issue of METHODS[method].params.safeParse(params).error?.issues ?? []) {

@@ -37,7 +37,7 @@ export function addReplicas(program: Command): void {
     .action((domain: string | undefined, options: ApiOptions) =>
       withClient(options, async (client) => {
         const rows = await client.call("replicas", domain === undefined ? {} : { domain });
-        // Daemons of earlier versions do not know the method `left-over`. Then show no left-over files.
+        // Ignore the error: the replicas are listed also while the data process restarts.
         const files = await client.call("left-over", {}).catch(() => []);
         const own = files.filter(
           ({ domain: id }) => domain === undefined || rows.some((row) => row.domain === id),

@@ -78,11 +78,7 @@ async function choose(
   { withAdmitted, only, yes, json }: RevokeOptions,
 ): Promise<boolean | undefined> {
   if (only || yes || json || !isTerminal()) return withAdmitted;
-  const admitted = await client.call("admitted", { host }).catch((error: { code?: string }) => {
-    // Daemons of earlier versions cannot list the hosts that another host admitted. Then return an empty list.
-    if (error.code === "CONTROL_UNKNOWN_METHOD") return [];
-    throw error;
-  });
+  const admitted = await client.call("admitted", { host });
   if (admitted.length === 0) return withAdmitted;
   process.stdout.write(`${printable(host)} had admitted these hosts, directly or indirectly:\n`);
   process.stdout.write(formatAdmitted(admitted));

@@ -111,7 +111,7 @@ async function endMaintenance(call: Call, host: DrainedHost): Promise<string | u
  * A second fetch would end the backups that the run waits for, and take the VMs that it leaves where they are.
  */
 async function fetchOfRun(call: Call, { host, hostName }: DrainedHost): Promise<string | undefined> {
-  // Ignore the error: a daemon of an earlier version has no runs, and one that is gone fetches nothing either.
+  // Ignore the error: a daemon that is gone fetches nothing.
   const runs = await call("maintenance-runs", {}).catch(() => []);
   const isFetching = runs
     .filter(({ state }) => state === "running" || state === "ending")

@@ -10,15 +10,6 @@ import { valueAt } from "./config-flags.ts";
 type Known = readonly (readonly string[])[];
 type Issue = z.core.$ZodIssue;
 
-/** Settings of earlier versions, and their replacements. */
-const REMOVED: ReadonlyMap<string, string> = new Map([
-  [
-    "peers",
-    "hosts are no longer listed in config.json: delete this setting, run `sojourn invite` on a member of the cluster, and " +
-      "`sojourn join` here",
-  ],
-]);
-
 /**
  * Returns one text for each mistake, beginning with the setting's path. `value` is the refused configuration, and
  * `known` has the paths of all settings.
@@ -34,8 +25,7 @@ export function issueTexts(issue: Issue, { value, known }: { value: unknown; kno
     const meant = settingMeant(known, { section: path, key });
     const hint = meant === undefined ? "" : `: did you mean ${meant}?`;
     if (path.length > 0) return `${where}: there is no setting "${key}"${hint}`;
-    const remedy = REMOVED.get(key);
-    return remedy === undefined ? `${where}: there is no setting ${key}${hint}` : `${key}: ${remedy}`;
+    return `${where}: there is no setting ${key}${hint}`;
   });
 }
 

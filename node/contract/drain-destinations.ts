@@ -2,9 +2,8 @@
 
 import type { ApiError } from "../errors/control-errors.ts";
 import { NodeError } from "../errors/errors.ts";
-import { nodeErrorOf } from "../errors/told-errors.ts";
 import type { Api, ApiMethod, DomainRow, PlannedMove, PlannedMoves } from "./api.ts";
-import { HOSTS_ASKED_MAX, nearestFirst, planNearest } from "./nearest-host.ts";
+import { HOSTS_ASKED_MAX, nearestFirst } from "./nearest-host.ts";
 
 type Host = NonNullable<PlannedMove["to"]>;
 
@@ -19,8 +18,6 @@ export class DrainDestinations {
   readonly #plan: Wish;
   /** The planned moves that have not been tried, by the VM's id. */
   #moves = new Map<string, PlannedMove>();
-  /** For each host: how many VMs this drain has sent there without a plan. */
-  readonly #given = new Map<string, number>();
 
   constructor(plan: Wish) {
     this.#plan = plan;
@@ -44,8 +41,7 @@ export class DrainDestinations {
     this.#moves.delete(row.id);
     if (planned?.to !== undefined && (await this.#isOpen(planned.to))) return planned.to;
     if (planned?.obstacleKind === "hosts-out") throw refusalOf(planned);
-    const plan = await this.#ask({ domains: [row.id], without: tried });
-    const [move] = plan?.domains ?? [];
+    const [move] = (await this.#ask({ domains: [row.id], without: tried })).domains;
     // `plan` also says what has become of a VM that is no longer here.
     if (move === undefined) return this.#byForecast(row, tried);
     if (move.to === undefined) throw refusalOf(move);
@@ -58,26 +54,19 @@ export class DrainDestinations {
     return members.some((member) => member.host === host && member.maintenance === undefined);
   }
 
-  /** Returns undefined if the daemon is of an earlier version. */
-  async #ask(params: Api["drain-plan"]["params"]): Promise<PlannedMoves | undefined> {
+  #ask(params: Api["drain-plan"]["params"]): Promise<PlannedMoves> {
     const without = [...(this.#plan.without ?? []), ...(params.without ?? [])];
-    try {
-      return await this.#plan.call("drain-plan", { ...params, without, forecast: false });
-    } catch (error) {
-      if (nodeErrorOf(error).code === "CONTROL_UNKNOWN_METHOD") return undefined;
-      throw error;
-    }
+    return this.#plan.call("drain-plan", { ...params, without, forecast: false });
   }
 
   async #byForecast({ id, name }: DomainRow, tried: readonly string[]): Promise<Host> {
-    const plan = await planNearest(this.#plan, { domain: id, nearest: HOSTS_ASKED_MAX });
-    const next = nearestFirst(plan, this.#given).find(({ host }) => !tried.includes(host));
+    const plan = await this.#plan.call("plan", { domain: id, nearest: HOSTS_ASKED_MAX });
+    const next = nearestFirst(plan).find(({ host }) => !tried.includes(host));
     if (next === undefined) {
       const areHostsOut = plan.length > 0 && !plan.some(({ reachable }) => reachable);
       const reason = areHostsOut ? "none answers" : "all refuse";
       throw new NodeError("NO_HOST_FITS", { domain: name, reason, areHostsOut });
     }
-    this.#given.set(next.host, (this.#given.get(next.host) ?? 0) + 1);
     return next;
   }
 }

@@ -50,8 +50,6 @@ export type DrainPlan = {
   isHostStopping: boolean;
   movesAtOnce: number;
   onProgress?(progress: MigrationSummary): void;
-  /** Notes a VM for `undrain`. Only called if the daemon is too old to do that itself. */
-  noteStopped?(row: DomainRow): Promise<void>;
 };
 
 /** The result of a drain for one VM. */
@@ -210,7 +208,6 @@ export class HostDrain {
     const { to, stopsUnmovable, isHostStopping } = this.#plan;
     if (this.#isCancelled || exitCode === EXIT_UNFINISHED) return false;
     if (this.#isMoveAskedFor && !stopsUnmovable) return false;
-    // A daemon of an earlier version refuses the options for busy guests. The user can do without them.
     const isMistyped =
       (to !== undefined && NO_SUCH_HOST.has(code)) || ["CONTROL_BAD_PARAMS", "USAGE"].includes(code);
     const isOut = this.#isMoveAskedFor && (HOST_IS_OUT.has(code) || detail?.areHostsOut === true);
@@ -394,18 +391,7 @@ export class HostDrain {
 
   /** Shuts a VM down, and has it noted for `undrain`. Returns the daemon's warnings. */
   async #callStop(row: DomainRow): Promise<readonly string[]> {
-    const { call, from, noteStopped } = this.#plan;
-    try {
-      return (await call("stop", { ...this.#target(row), drain: true })).notes ?? [];
-    } catch (error) {
-      if (nodeErrorOf(error).code !== "CONTROL_BAD_PARAMS" || !from.self || noteStopped === undefined)
-        throw error;
-      // Write the note before the shutdown, so that no VM is forgotten. If the drain is interrupted in between,
-      // `undrain` tries to start a VM that still runs, which does no harm.
-      await noteStopped(row);
-      await call("stop", { domain: row.id });
-      return [];
-    }
+    return (await this.#plan.call("stop", { ...this.#target(row), drain: true })).notes ?? [];
   }
 
   #refuseCancelled(): void {
@@ -463,18 +449,13 @@ class LinkWatch {
   }
 }
 
-/** Begins or ends a host's maintenance, and returns its state. A daemon of an earlier version has none. */
-export async function setMaintenance(
+/** Begins or ends a host's maintenance, and returns its state. */
+export function setMaintenance(
   call: Call,
   { host }: DrainedHost,
   on: boolean,
 ): Promise<Api["maintenance"]["result"]> {
-  try {
-    return await call("maintenance", { host, on });
-  } catch (error) {
-    if (nodeErrorOf(error).code === "CONTROL_UNKNOWN_METHOD") return {};
-    throw error;
-  }
+  return call("maintenance", { host, on });
 }
 
 /** The parameters that identify a VM in `start`, `stop`, `migrate` and `cancel`. */

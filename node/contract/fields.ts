@@ -59,7 +59,7 @@ export type BandwidthRule = z.infer<typeof bandwidth>[number];
 
 export const DAY_MS = 24 * 60 * 60_000;
 
-/** The options for a guest that writes memory faster than the link carries it. Daemons of earlier versions refuse them. */
+/** The options for a guest that writes memory faster than the link carries it. */
 export const busyOptions = z.strictObject({
   downtimeMaxMs: z
     .int()

@@ -1,7 +1,7 @@
 /** When a host is emptied, chooses to which other host each of its VMs goes. */
 
 import type { ApiError } from "../errors/control-errors.ts";
-import type { Api, HostDifference, PlanRow } from "./api.ts";
+import type { HostDifference, PlanRow } from "./api.ts";
 
 /**
  * Maximum number of destinations tried for one VM. One host may refuse because its disk is full, but if this many
@@ -32,32 +32,12 @@ export function isUnfit(differences: readonly HostDifference[] = []): boolean {
   return differences.some(({ isFatal }) => isFatal);
 }
 
-/**
- * Returns the hosts that would accept a VM. The host that needs the least data comes first. If two are equal, the one
- * that has got fewer VMs of this drain comes first.
- */
-export function nearestFirst(plan: readonly PlanRow[], given: ReadonlyMap<string, number>): PlanRow[] {
+/** Returns the hosts that would accept a VM. The host that needs the least data comes first. */
+export function nearestFirst(plan: readonly PlanRow[]): PlanRow[] {
   return plan
     .filter(
       ({ reachable, refusal, differences }) => reachable && refusal === undefined && !isUnfit(differences),
     )
-    .sort((a, b) => a.bytes - b.bytes || (given.get(a.host) ?? 0) - (given.get(b.host) ?? 0))
+    .sort((a, b) => a.bytes - b.bytes)
     .slice(0, HOSTS_ASKED_MAX);
-}
-
-/**
- * Asks the daemon for the plan of a migration to the nearest hosts only: in a large cluster, a plan for all is slow.
- * Daemons of earlier versions refuse the parameter `nearest`, and are asked for the whole plan.
- */
-export async function planNearest(
-  client: { call(method: "plan", params: Api["plan"]["params"]): Promise<readonly PlanRow[]> },
-  { nearest, ...params }: Api["plan"]["params"],
-): Promise<readonly PlanRow[]> {
-  if (nearest === undefined) return client.call("plan", params);
-  try {
-    return await client.call("plan", { ...params, nearest });
-  } catch (error) {
-    if ((error as { code?: string }).code !== "CONTROL_BAD_PARAMS") throw error;
-    return client.call("plan", params);
-  }
 }

@@ -2,22 +2,18 @@
 
 import type { HopReport, PlanRow } from "./schemas/migrations.ts";
 
-type Effects = Pick<PlanRow, "protectionLost" | "replicationChanges" | "pointsLost">;
+type Effects = Pick<PlanRow, "replicationChanges" | "pointsLost">;
 
 /** Returns a sentence for each change that a planned migration would make, or that a finished one has made. */
 export function replicationNotes(
   move: Effects & (Pick<PlanRow, "hostName"> | Pick<HopReport, "to">),
 ): string[] {
-  const { protectionLost, replicationChanges = [], pointsLost } = move;
+  const { replicationChanges = [], pointsLost } = move;
   const isPlanned = "hostName" in move;
   const host = isPlanned ? move.hostName : move.to;
   const notes = replicationChanges.map(
     ({ from, to }) => `the VM ${isPlanned ? "would be" : "is now"} replicated to ${to} instead of ${from}`,
   );
-  if (protectionLost) {
-    const why = `${host} runs an earlier version of Sojourn; update it, and run \`sojourn protect\` there`;
-    notes.push(`the replication ${isPlanned ? "would end" : "ended"}: ${why}`);
-  }
   if (pointsLost !== undefined) {
     const { points, reason } = pointsLost;
     notes.push(

@@ -4,7 +4,6 @@
  * docs/internals/adding-a-hypervisor.md.
  */
 
-import { messageOf } from "../../protocol/errors.ts";
 import type { NodeConfig } from "../config/config.ts";
 import type { HostPaths } from "../config/host-paths.ts";
 import { isNetworkAllowed } from "../config/networks-allowed.ts";
@@ -160,12 +159,6 @@ function libvirtEntry(deps: HypervisorsDeps): HypervisorEntry {
   const sockets = new LibvirtSockets(libvirt, serveExports);
   const qmp = new LibvirtConnections(libvirt);
   const states = new FirmwareStates(paths.dataDir);
-  try {
-    for (const folder of states.reopenFolders())
-      log.info("a closed folder of libvirt was opened", { folder });
-  } catch (error) {
-    log.warn("the permissions of libvirt's folders could not be checked", { reason: messageOf(error) });
-  }
   const stays = new EarlierStays(paths.dataDir);
   const shared = { libvirt, qmp, sockets, elsewhere, states, stays, arriving, endWindow: deps.window.end };
   const hypervisor = new LibvirtHypervisor({

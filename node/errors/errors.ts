@@ -417,12 +417,6 @@ const REFUSALS = {
         ? remedy
         : `choose another file; or, if ${domain} is not needed any more, ${toType`sojourn destroy ${id} --purge`} removes it from this host. That deletes this file too, if Sojourn made it`,
   ),
-  REPLICA_MODIFIED: entry<{ domain: string; host: string; reason: string }>(
-    1,
-    "Another program wrote to a replica, and the caller did not allow Sojourn to compare its blocks.",
-    ({ domain, host, reason }) => `${host}'s replica of ${domain} was changed (${reason})`,
-    () => "allow Sojourn to compare the blocks' hashes, or remove that replica",
-  ),
   HYPERVISOR_UNSUPPORTED: entry<{ host: string; hypervisor: string }>(
     1,
     "The destination does not have the VM's hypervisor.",

@@ -37,11 +37,7 @@ export async function cutLogs(runDir: string, bytesMax: number): Promise<void> {
 async function cut(path: string, bytesMax: number): Promise<void> {
   const log = await open(path, "r+");
   try {
-    const { size, blocks } = await log.stat();
-    // A QEMU that an earlier version of Sojourn started does not append to its log, but goes on writing at its old
-    // position. After truncation, its file then begins with a hole, and its size says too much. So count the space that
-    // the file takes on the disk, too.
-    if (Math.min(size, blocks * 512) <= bytesMax) return;
+    if ((await log.stat()).size <= bytesMax) return;
     const before = `${path}.1`;
     // Delete the older copy first: the disk may be full.
     await rm(before, { force: true });

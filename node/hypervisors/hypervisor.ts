@@ -74,10 +74,6 @@ export type DomainStatus = {
    * its guest is stopped until there is space.
    */
   fullVbds?: readonly number[];
-  /** The VM's process will end when the guest reboots. The daemon then boots the VM in a new process. */
-  endsAtReboot?: true;
-  /** The guest wanted to reboot, and its process could not do that: boot the VM again. */
-  isRebooting?: true;
 };
 
 /** The downtime limit, for hypervisors that decide themselves when to pause the guest. */

@@ -4,7 +4,6 @@
  */
 
 import type { HypervisorKind } from "./hypervisor.ts";
-import { hasReadOnlyDisks } from "./libvirt/drives.ts";
 import { withNewGenid } from "./libvirt/generation-id.ts";
 import { withGuid } from "./qemu/generation-id.ts";
 
@@ -17,8 +16,6 @@ export type KindTraits = {
   withoutSecrets(config: string): string;
   /** Returns the settings for a guest that boots from an earlier state: with a new VM generation ID, if it has one. */
   withNewGenerationId(config: string): string;
-  /** True if one of the VM's read-only files is a disk. Another host cannot substitute its own file for a disk. */
-  hasReadOnlyDisks?(config: string): boolean;
   /** How the fencing process finds a guest: by `process.json` in its folder, by libvirt's pid files, or by asking Xen. */
   fencing: "process" | "libvirt" | "xen";
   /** How the QEMU guest agent is reached: by a socket in the VM's folder, or through libvirt. */
@@ -62,7 +59,6 @@ const KINDS: Readonly<Record<HypervisorKind, KindTraits>> = {
     kernelSettings: undefined,
     withoutSecrets: withoutLibvirtSecrets,
     withNewGenerationId: withNewGenid,
-    hasReadOnlyDisks,
     fencing: "libvirt",
     agent: "libvirt",
     trial: "libvirt",

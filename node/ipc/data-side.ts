@@ -162,8 +162,6 @@ export type DomainReport = {
   foreignPaths?: NonNullable<DomainRow["foreignPaths"]>;
   /** The reason why some of the guest's writes may not have been noticed; absent if all were. */
   untrusted?: string;
-  /** The guest's process will end when the guest reboots, because an earlier version of Sojourn has moved it here. */
-  endsAtReboot?: true;
   saveWarnings?: NonNullable<DomainRow["saveWarnings"]>;
   /** The replicas on other hosts that replication keeps up to date; absent if there are none. */
   protection?: readonly ReplicaStatus[];
@@ -383,10 +381,7 @@ export type ReplicationSide = {
   /** Says which recovery points this host has of another host's VM. */
   heldPoints(id: string): Promise<HeldPoints>;
   /** Says between which hosts, by name, a migration would move the VM's schedules. */
-  changesOfMove(
-    query: string,
-    move: { to: string; knowsChoices: boolean },
-  ): Promise<{ from: string; to: string }[]>;
+  changesOfMove(query: string, to: string): Promise<{ from: string; to: string }[]>;
   /**
    * Sends one recovery point now, so that a migration to that host sends only the later writes. Throws
    * PROTECTION_REFUSED.

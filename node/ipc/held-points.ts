@@ -35,13 +35,8 @@ export const HeldPoints = z.object({
   exact: z.exactOptional(PointName),
   /** How much of the newest point is known to be damaged. Hosts without checksums do not say. */
   damagedBytes: z.exactOptional(z.int().min(0)),
-  /**
-   * The cost of a migration to this host. Versions up to 0.4.0 do not say. `hasTemplates`: it has the setting
-   * `migration.templates`; versions up to 0.5.0 do not say that.
-   */
-  atMove: z.exactOptional(
-    z.object({ pointsLost: z.exactOptional(PointsLost), hasTemplates: z.exactOptional(z.boolean()) }),
-  ),
+  /** The cost of a migration to this host. `hasTemplates`: it has the setting `migration.templates`. */
+  atMove: z.exactOptional(z.object({ pointsLost: z.exactOptional(PointsLost), hasTemplates: z.boolean() })),
   /**
    * Points that were set aside when the VM came to run on this host. They can be read until `untilMs`, but not adopted.
    */

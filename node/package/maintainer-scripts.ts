@@ -146,10 +146,6 @@ if [ "$1" = remove ]; then
 ${STOP}
   if [ -L ${PACKAGED_DATA_FOLDER} ]; then mv -T ${PACKAGED_DATA_FOLDER} ${LINK_ASIDE}; fi
 fi
-# The first version with a package takes all that follows --data-dir for the folder's name.
-if [ "$1" = upgrade ] && dpkg --compare-versions "$2" le 0.1.0 && [ -e ${UNIT_FOLDER}/${DAEMON_UNIT} ]; then
-  sed -i 's/^\\(ExecStart=.* up --data-dir .*\\) --existing-host$/\\1/' ${UNIT_FOLDER}/${DAEMON_UNIT}
-fi
 `),
     postrm: script(afterRemoval(formerPaths.filter((path) => !isLink(path)))),
   };

@@ -1,19 +1,10 @@
-/** Reads the kernel's log to detect crashes of other processes. Only a parent can get a process's exit status. */
+/** Reads the kernel's log. */
 
 import { closeSync, constants, openSync, readSync } from "node:fs";
 
 const KERNEL_LOG = "/dev/kmsg";
 /** Longest record of the kernel's log. */
 const RECORD_BYTES_MAX = 8192;
-
-/**
- * True if the kernel has logged a segmentation fault at `address` for one of the `threads`. Returns false if this process
- * may not read the kernel's log.
- */
-export function crashedAt(address: number, threads: readonly number[]): boolean {
-  const wanted = threads.map((thread) => `[${thread}]: segfault at ${address.toString(16)} `);
-  return kernelLog().some((record) => wanted.some((text) => record.includes(text)));
-}
 
 /** Returns the records that the log still has; none if this process may not read it. */
 export function kernelLog(): string[] {

@@ -1,6 +1,6 @@
 /** Normalises MAC addresses, which users may write with capitals, dashes or surrounding blanks. */
 
-/** Returns the form that hypervisors and earlier versions of Sojourn accept: `00:16:3e:12:34:56`. */
+/** Returns the form that hypervisors accept: `00:16:3e:12:34:56`. */
 export function plainMac(text: string): string {
   return text.trim().toLowerCase().replaceAll("-", ":");
 }

@@ -274,7 +274,7 @@ function wasmCpuCap(request: (id: string, request: Json) => Promise<Json>): CpuC
   const capped = new Set<string>();
   const steppedMs = async (id: string): Promise<number> => {
     const reply = await request(id, { op: "cpu-time" }).catch((cause: unknown) => {
-      throw new Error("its process does not answer, or was started by an earlier version", { cause });
+      throw new Error("its process does not answer", { cause });
     });
     return Number(reply.steppedMs);
   };

@@ -1,7 +1,7 @@
 /**
  * Splits gossipsub's large messages (RPCs). One answer to a request (IWANT) holds all requested messages, and one
- * offer (IHAVE) names up to 5,000 ids per topic. But hosts of Sojourn's first release accept at most 64 messages,
- * 1,000 ids per topic and 512 KiB in one RPC, and cut the connection of a host that sends more.
+ * offer (IHAVE) names up to 5,000 ids per topic. In one piece, such an RPC could overflow the peer's queue, which resets
+ * the stream.
  */
 
 import type { RPC } from "@libp2p/gossipsub/message";
@@ -10,10 +10,7 @@ const MESSAGES_MAX = 64;
 const MESSAGE_BYTES_MAX = 256 << 10;
 const IDS_MAX = 1_000;
 
-/**
- * Splits a message into pieces that every host accepts, with the same content in the same order. A small
- * message stays in one piece.
- */
+/** Splits a message into pieces, with the same content in the same order. A small message stays in one piece. */
 export function* piecesOf(rpc: RPC): Generator<RPC> {
   const messages = messageGroups(rpc.messages);
   const ihaves = (rpc.control?.ihave ?? []).flatMap(({ topicID, messageIDs }) =>

@@ -11,8 +11,7 @@
  *
  * Both sets only grow, and the members depend on the sets alone. So hosts that follow one key and have the same
  * statements have the same members, in whatever order the statements arrived. Members still send each other their own
- * statements that admit or revoke hosts. These no longer decide anything, but they contain names and addresses, and
- * hosts of earlier versions need them.
+ * statements that admit or revoke hosts. These no longer decide anything, but they contain names and addresses.
  */
 
 import { badField } from "../bytes.ts";

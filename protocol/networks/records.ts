@@ -98,7 +98,7 @@ export type Part = {
   readonly wantsLinks: boolean;
   /** The hosts to which a link has been down for some time. */
   readonly down: readonly HostId[];
-  /** The cards of the host's VMs. Hosts up to version 0.4.0 publish neither this field nor the following ones. */
+  /** The cards of the host's VMs. A record that was stored before 0.5.0 has neither this field nor the following ones. */
   readonly guests?: readonly Guest[];
   /** The MTU of the host's LAN, or else of its bridge. */
   readonly mtu?: number;

@@ -84,8 +84,5 @@ export function gatewayOf({ definition, parts }: NetworkView, liveness: Liveness
     .filter(({ host, gatewaySinceMs }) => gatewaySinceMs !== undefined && liveness.isThere(host))
     .sort((a, b) => a.gatewaySinceMs! - b.gatewaySinceMs!);
   const willing = able.filter(({ host, wantsLinks }) => wantsLinks && liveness.isActive(host));
-  // A host of an earlier version takes over if it has the lowest id, whatever the others prefer.
-  if (willing[0]?.guests === undefined) return (oldest ?? willing[0])?.host;
-  // Prefer an attached host. One of an earlier version, which publishes no guests, would not know that it is preferred.
-  return (oldest ?? willing.find(({ isAttached, guests }) => isAttached && guests) ?? willing[0])?.host;
+  return (oldest ?? willing.find(({ isAttached }) => isAttached) ?? willing[0])?.host;
 }

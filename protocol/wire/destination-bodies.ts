@@ -55,7 +55,6 @@ export const DESTINATION_BODIES: MessageBodies<DestinationMessage> = {
     },
   },
   abilities: {
-    // This number has the bit `OPTIONAL`, so an older source skips the message.
     number: 0x810e,
     write({ names }, to) {
       assert(names.length <= ABILITIES_MAX, "too many abilities");
@@ -162,7 +161,6 @@ export const DESTINATION_BODIES: MessageBodies<DestinationMessage> = {
   },
   failed: plainBody("failed", 0x010b, { code: FIELD.code, reason: FIELD.text }),
   aborted: plainBody("aborted", 0x010c, { migration: FIELD.id }),
-  // This number has the bit `OPTIONAL`, so an older source skips the message.
   "held-up": plainBody("held-up", 0x810d, { reason: FIELD.text }),
   "guest-lost": plainBody("guest-lost", 0x8121, { reason: FIELD.text }),
 };

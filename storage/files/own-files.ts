@@ -46,12 +46,6 @@ export function makeFolder(path: string, mode: number): void {
   if (!changeOwn(path, isFolder, (handle) => chmodSync(handle, mode))) throw replaced(path);
 }
 
-/** Changes a folder's mode from `from` to `to`, if this process's user owns it. Returns whether it did. */
-export function changeFolderMode(path: string, { from, to }: { from: number; to: number }): boolean {
-  const isSuch = (facts: Stats): boolean => facts.isDirectory() && (facts.mode & PERMISSIONS) === from;
-  return existsSync(path) && changeOwn(path, isSuch, (handle) => chmodSync(handle, to));
-}
-
 /**
  * Calls `change` if the file at `path` belongs to this process's user and is as expected; otherwise returns false.
  * `handle` is a path that leads to the very file that was examined.

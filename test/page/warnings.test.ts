@@ -83,7 +83,7 @@ describe.skipIf(LACKING !== undefined)(`warnings on the page${LACKING ? ` (lacks
   });
 
   test("a move names what it would lose, and afterwards what it has lost", async () => {
-    const losses = { pointsLost: { points: ["1.2", "1.1"], reason: "no space" }, protectionLost: true };
+    const losses = { pointsLost: { points: ["1.2", "1.1"], reason: "no space" } };
     const report = {
       ...hopReport,
       ...losses,
@@ -99,15 +99,10 @@ describe.skipIf(LACKING !== undefined)(`warnings on the page${LACKING ? ` (lacks
       migrations: () => [{ ...move, state: "completed", domainIs: "at-destination" }],
     });
     await click(page, "Move web to beta");
-    for (const text of ["would delete the recovery points 1.1 to 1.2", "replication would end", "lacks br0"])
+    for (const text of ["would delete the recovery points 1.1 to 1.2", "lacks br0"])
       await page.getByRole("dialog").getByText(text).waitFor();
     await click(page, "Move");
-    for (const text of [
-      "has deleted the recovery points",
-      "replication ended",
-      "in doubt",
-      "failover is off",
-    ])
+    for (const text of ["has deleted the recovery points", "in doubt", "failover is off"])
       await page.getByText(text).waitFor();
   });
 

@@ -221,7 +221,7 @@ class LastBackups {
     return answered;
   }
 
-  /** Fetches and stores a host's backup records. Rejects if it does not answer or runs an earlier version. */
+  /** Fetches and stores a host's backup records. Rejects if it does not answer. */
   async #learn(host: string): Promise<void> {
     await this.take(await this.#deps.reader.read(host, { method: "backup-records", params: {} }, ANSWER_MS));
   }

@@ -52,13 +52,11 @@ export async function replicaAge(
   const isUp = membership.statusOf(owner) === "alive";
   const why = own?.late ?? (isUp ? `${ownerName} has sent no newer one` : `${ownerName} does not answer`);
   const late = `the replica's newest point is ${age}: ${why}`;
-  // An earlier version does not say whether a VM that is off has changed since its last recovery point.
-  const mayBeCurrent = told === undefined && isUp && claim?.state === "stopped";
-  if (ageMs > LATE_MS_MAX && !mayBeCurrent) refuse(late, `back it up on ${ownerName}; or ${anyway}`);
+  if (ageMs > LATE_MS_MAX) refuse(late, `back it up on ${ownerName}; or ${anyway}`);
   return { notes: [`this backup may lack later writes; ${late}`] };
 }
 
-/** Asks the VM's host for the replication state; undefined if it does not answer or runs an earlier version. */
+/** Asks the VM's host for the replication state; undefined if it does not answer. */
 async function askOwner(
   { reader, membership }: ApiDeps,
   { owner, id }: { owner: string; id: string },

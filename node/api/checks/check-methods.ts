@@ -81,7 +81,7 @@ async function checksOn({ reader, peers }: ApiDeps, host: string, { id, name }: 
     const rows = await reader.read(host, { method: "checks", params: { domain: id } }, ANSWER_MS);
     return rows.map((row) => ({ ...row, ...about }));
   } catch {
-    const problem = `${about.hostName} does not answer, or runs Sojourn 0.4.0 or earlier`;
+    const problem = `${about.hostName} does not answer`;
     return [{ ...about, kind: "replica", verdict: "not-checked", findings: [], problem }];
   }
 }

@@ -7,7 +7,6 @@ import type { AllowedHost, ApiHandlers, TakenCommands } from "../../contract/api
 import { callerName } from "../../contract/caller-name.ts";
 import { namedHost } from "../../contract/named-host.ts";
 import { HOST_COMMANDS } from "../../contract/schemas/commands.ts";
-import { TakesNoCommands } from "../../control/commands/command-sender.ts";
 import { NodeError } from "../../errors/errors.ts";
 import { nodeErrorOf } from "../../errors/told-errors.ts";
 import type { ApiDeps } from "../deps.ts";
@@ -68,10 +67,6 @@ async function takenCommands(deps: ApiDeps, query: string): Promise<TakenCommand
     });
     return { ...there, commands, reason: message.replace("; nothing was done", ""), remedy };
   } catch (error) {
-    if (error instanceof TakesNoCommands) {
-      const reason = `the Sojourn version on ${there.hostName} is too old to accept commands from other hosts`;
-      return { ...there, commands: [], reason, remedy: `install this version on ${there.hostName}` };
-    }
     const { message, remedy } = nodeErrorOf(error);
     return { ...there, commands: [], reason: message, ...(remedy !== undefined && { remedy }) };
   }

@@ -7,7 +7,6 @@ import { messageOf } from "../../../protocol/errors.ts";
 import type { HostHears } from "../../contract/api.ts";
 import { heardBy } from "../../control/membership/heard.ts";
 import type { Heard } from "../../control/peers/host-requests.ts";
-import { HostRefusal } from "../../control/peers/request.ts";
 import type { ApiDeps } from "../deps.ts";
 import { hostNameOf } from "../names.ts";
 
@@ -41,8 +40,7 @@ async function hostMap(deps: ApiDeps): Promise<readonly HostHears[]> {
       return {
         ...row,
         hears: [],
-        silence:
-          error instanceof HostRefusal ? "its Sojourn version is too old to report this" : messageOf(error),
+        silence: messageOf(error),
       };
     }
   });

@@ -25,18 +25,18 @@ export function operatorHandlers(deps: ApiDeps): Pick<ApiHandlers, "operator" | 
 }
 
 async function operatorReport(deps: ApiDeps): Promise<OperatorReport> {
-  const { cluster, hostCluster, peers } = deps;
+  const { cluster, hostCluster } = deps;
   const { id } = cluster;
   if (id === undefined) throw new NodeError("CLUSTER_NONE", {});
   const key = cluster.operator()?.key;
   if (key === undefined) return { cluster: id, waiting: [], unaware: [] };
   const waiting = cluster.list()!.unconfirmed();
-  const unaware = await hostCluster.unaware();
+  await hostCluster.compareOperator();
   return {
     cluster: id,
     key,
     waiting: waiting.map((member) => admittedRow(deps, member)),
-    unaware: unaware.map((host) => peers.nameOf(host)),
+    unaware: [],
   };
 }
 

@@ -141,7 +141,6 @@ export function domainRow(deps: ApiDeps, { record, look: seen, copies, older }: 
     ...(isMine && seen?.untrusted !== undefined && { untrusted: seen.untrusted }),
     ...older,
     ...(isMine && seen?.saveWarnings && { saveWarnings: seen.saveWarnings }),
-    ...(isMine && seen?.endsAtReboot && { endsAtReboot: seen.endsAtReboot }),
     ...(view === undefined ? {} : conflictOf(deps, view)),
     seenBy: isPlaced ? placement.hostName : hostName,
     ageSeconds: isPlaced ? placedAgeSeconds(deps, placement) : 0,

@@ -4,7 +4,6 @@
  */
 
 import type { Api, ApiHandlers, PlanRow } from "../../contract/api.ts";
-import { TellsNothing } from "../../control/commands/far-reading.ts";
 import { NodeError } from "../../errors/errors.ts";
 import { AnswerCache } from "../answer-cache.ts";
 import type { ApiDeps } from "../deps.ts";
@@ -38,13 +37,7 @@ export function readingHandlers(
       if (there === undefined) return own.plan(params, call);
       // A measurement sends data from the VM's host to all others. Only a user of that host may cause this.
       if (measure) throw elsewhere(deps, there);
-      const question = { method: "plan", params: {}, timeoutMs: PLAN_TIMEOUT_MS } as const;
-      if (nearest === undefined) return ask(deps, there, question);
-      return ask(deps, there, { ...question, params: part }).catch((error: unknown) => {
-        // A host of an earlier version refuses the parameter `nearest`.
-        if ((error as { code?: string }).code !== "CONTROL_BAD_PARAMS") throw error;
-        return ask(deps, there, question);
-      });
+      return ask(deps, there, { method: "plan", params: part, timeoutMs: PLAN_TIMEOUT_MS });
     },
     map: async ({ domain, ...part }, call) => {
       const there = call.caller.kind === "host" ? undefined : await domainElsewhere(deps, domain);
@@ -62,11 +55,7 @@ async function ask<M extends "plan" | "map">(
   { method, params, timeoutMs }: { method: M; params: object; timeoutMs: number },
 ): Promise<Api[M]["result"]> {
   const question = { method, params: { ...params, domain: there.id } };
-  try {
-    return await deps.reader.read(there.host, question, timeoutMs);
-  } catch (error) {
-    throw error instanceof TellsNothing ? elsewhere(deps, there) : error;
-  }
+  return deps.reader.read(there.host, question, timeoutMs);
 }
 
 function elsewhere({ peers }: ApiDeps, { name, host }: DomainElsewhere): NodeError {

@@ -4,7 +4,6 @@
  * that came from another host. Otherwise that host could use rights that only this host has.
  */
 
-import { commandLine } from "../../../protocol/command-text.ts";
 import { quietly } from "../../../protocol/errors.ts";
 import { DrainedFile, type DrainNote } from "../../config/drained-file.ts";
 import { hostPaths } from "../../config/host-paths.ts";
@@ -19,7 +18,7 @@ import type {
 } from "../../contract/api.ts";
 import { callerName } from "../../contract/caller-name.ts";
 import { METHODS } from "../../contract/methods.ts";
-import { knownPart, MovedOn, TakesNoCommands } from "../../control/commands/command-sender.ts";
+import { knownPart, MovedOn } from "../../control/commands/command-sender.ts";
 import { isShort } from "../../control/commands/far-reading.ts";
 import { NodeError } from "../../errors/errors.ts";
 import { nodeErrorOf } from "../../errors/told-errors.ts";
@@ -107,9 +106,7 @@ async function atOtherHost<M extends FarMethod>(
     return result;
   } catch (error) {
     if (method === "migrate") migrations.failed(id, nodeErrorOf(error), host);
-    if (!(error instanceof TakesNoCommands)) throw error;
-    const typed = commandLine`sojourn ${method} ${[name, ...("to" in params ? [params.to] : [])]}`;
-    throw new NodeError("DOMAIN_ELSEWHERE", { domain: name, host: peers.nameOf(host), command: typed });
+    throw error;
   }
 }
 

@@ -3,7 +3,6 @@
 import { homeAt } from "../../../protocol/labels.ts";
 import { Turns } from "../../../storage/turns.ts";
 import type { Api, ApiHandlers, DomainRow, PlannedMove, PlannedMoves } from "../../contract/api.ts";
-import { isUnknownThere } from "../../control/commands/far-reading.ts";
 import { NodeError } from "../../errors/errors.ts";
 import type { ApiDeps } from "../deps.ts";
 import { domainRows } from "../domains/domain-rows.ts";
@@ -50,13 +49,7 @@ async function planOn(
   if (host === deps.self) return planDrain(deps, params);
   const hostName = hostNameOf(deps, host);
   if (params.measure) throw new NodeError("USAGE", { reason: `--measure only works on ${hostName} itself` });
-  try {
-    return await deps.reader.read(host, { method: "drain-plan", params }, PLAN_TIMEOUT_MS);
-  } catch (error) {
-    if (!isUnknownThere(error)) throw error;
-    const reason = `${hostName} runs an earlier version, which makes no such plan; \`sojourn plan VM\` lists a VM's hosts`;
-    throw new NodeError("USAGE", { reason });
-  }
+  return deps.reader.read(host, { method: "drain-plan", params }, PLAN_TIMEOUT_MS);
 }
 
 async function destination(deps: ApiDeps, query: string): Promise<PlannedMove> {

@@ -41,8 +41,6 @@ export type HostOffer = Offer & {
   replicationChanges: readonly ScheduleChange[];
 };
 
-const EARLIER_VERSION =
-  "it runs an earlier version: its room is not added up, and the way back needs `sojourn allow` there";
 const EXAMINED_AT_ONCE = 16;
 
 export class Offers {
@@ -126,11 +124,7 @@ export class Offers {
       losesPoints: answer.effects?.pointsLost !== undefined,
       replicationChanges,
       warnings: [...textsOf(differences), ...replicationNotes({ ...to, ...losses })],
-      notes: [
-        ...replicationNotes({ ...to, replicationChanges }),
-        ...(await doubtNotes(this.#deps, vm.id)),
-        ...((await asked).isOld ? [EARLIER_VERSION] : []),
-      ],
+      notes: [...replicationNotes({ ...to, replicationChanges }), ...(await doubtNotes(this.#deps, vm.id))],
     };
   }
 

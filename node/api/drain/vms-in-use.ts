@@ -1,6 +1,5 @@
 /** Finds the backups, exports and test boots that a migration would end: it ends those of its VM on both hosts. */
 
-import { isUnknownThere } from "../../control/commands/far-reading.ts";
 import type { ApiDeps } from "../deps.ts";
 import { hostNameOf } from "../names.ts";
 
@@ -44,12 +43,6 @@ export class VmsInUse {
   async #ask(host: string): Promise<readonly string[]> {
     const { self, data, reader } = this.#deps;
     if (host === self) return (await data().status.transfers()).read;
-    try {
-      return (await reader.read(host, { method: "vms-in-use", params: {} }, ANSWER_MS)).domains;
-    } catch (error) {
-      // Version 0.5.0 does not say.
-      if (isUnknownThere(error)) return [];
-      throw error;
-    }
+    return (await reader.read(host, { method: "vms-in-use", params: {} }, ANSWER_MS)).domains;
   }
 }

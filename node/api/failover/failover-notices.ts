@@ -76,7 +76,7 @@ export class FailoverNotices {
   async #learnFrom(host: string, open: readonly Failover[]): Promise<void> {
     const { self, membership, reader } = this.#deps;
     if (host === self || membership.statusOf(host) !== "alive") return;
-    // Ignore the error: the host runs an earlier version, or `status` will name it as silent.
+    // Ignore the error: `status` will name the host as silent.
     const ask = () => reader.read(host, { method: "acknowledged", params: {} }, ANSWER_MS).catch(() => []);
     const told = new Map((await this.#answers.get(host, ask)).map((row) => [row.domain, row.generation]));
     for (const { domain, generation } of open) {

@@ -14,7 +14,7 @@ const WAIT_MS = 2_000;
 /** A later answer is kept for the next caller. After a start, dialling hundreds of hosts takes many seconds. */
 const ANSWER_MS = 30_000;
 const ANSWERS_KEPT_MS = 2_000;
-/** A host that did not answer, or runs an earlier version, is asked again after this long. */
+/** A host that did not answer is asked again after this long. */
 const RETRY_MS = 60_000;
 
 /** A host's cached answer. `arrivals` lists the VMs it had at the time, with their generations and states. */

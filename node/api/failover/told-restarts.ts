@@ -36,7 +36,7 @@ export async function withToldRestarts<Row extends DomainRow>(
   const asked = [...Map.groupBy(orphans, ({ host }) => host)].flatMap(([owner, ofOwner]) => {
     const replicas = ofOwner.flatMap(({ id }) => placements.view(id)?.claim.replicas ?? []);
     const hosts = new Set(replicas.map(({ host }) => host).filter((host) => host !== self && !isLost(host)));
-    // Ignore the error: the host runs an earlier version, or `status` will name it as silent.
+    // Ignore the error: `status` will name the host as silent.
     return [...hosts].map((host) =>
       reader.read(host, { method: "restarts", params: { owner } }, ANSWER_MS).catch(() => []),
     );

@@ -184,7 +184,7 @@ export class ClusterHealth {
         };
         question.answer = { health, atMs: this.#now() };
       })
-      // Ignore the error: the host runs an earlier version or is silent, and `unheard` names it.
+      // Ignore the error: the host is silent, and `unheard` names it.
       .catch(() => undefined)
       .finally(() => {
         question.open = undefined;

@@ -29,7 +29,7 @@ function unheardHosts(names: readonly string[]): Want[] {
       isUrgent: false,
       host: first,
       says: `It is not known here whether the replicas of the VMs on ${named(names)} are up to date`,
-      remedy: `run ${toType`sojourn status`} on ${first}; hosts up to Sojourn 0.4.0 do not report this to others`,
+      remedy: `run ${toType`sojourn status`} on ${first}`,
     },
   ];
 }

@@ -5,10 +5,9 @@ import { isFinished } from "../../../protocol/maintain/runs.ts";
 import type { Api, ApiHandlers, Caller, HostLabelFields } from "../../contract/api.ts";
 import { callerName } from "../../contract/caller-name.ts";
 import { METHODS } from "../../contract/methods.ts";
-import { knownPart, TakesNoCommands } from "../../control/commands/command-sender.ts";
+import { knownPart } from "../../control/commands/command-sender.ts";
 import { USER_LENGTH_MAX } from "../../control/labels/signed-labels.ts";
 import { NodeError } from "../../errors/errors.ts";
-import { nodeErrorOf } from "../../errors/told-errors.ts";
 import type { ApiDeps } from "../deps.ts";
 import { domainLabelFields, hostLabelFields } from "../label-rows.ts";
 import { domainHere, hostCalled } from "../names.ts";
@@ -79,16 +78,10 @@ async function setMaintenance(deps: ApiDeps, { on, run, caller }: Wish): Promise
 }
 
 async function setThere(deps: ApiDeps, host: string, { on, caller }: Wish): Promise<HostLabelFields> {
-  try {
-    const answer = await deps.commands.send(host, {
-      method: "maintenance",
-      params: { on },
-      by: callerName(caller),
-    });
-    return knownPart(METHODS.maintenance.result, answer);
-  } catch (error) {
-    // A host of an earlier version has no such state.
-    if (error instanceof TakesNoCommands || nodeErrorOf(error).code === "CONTROL_BAD_REQUEST") return {};
-    throw error;
-  }
+  const answer = await deps.commands.send(host, {
+    method: "maintenance",
+    params: { on },
+    by: callerName(caller),
+  });
+  return knownPart(METHODS.maintenance.result, answer);
 }

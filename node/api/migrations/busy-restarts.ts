@@ -6,8 +6,7 @@
  *   destination:  note                                          start, forget the note
  *
  * The destination boots a VM for another host only once, and only if that host announced it while it still had the VM.
- * That gives it no more than it has by migrating a running VM. A destination of an earlier version gets the command
- * `start` instead, which its operator must have allowed.
+ * That gives it no more than it has by migrating a running VM.
  */
 
 import { setTimeout as pause } from "node:timers/promises";
@@ -73,7 +72,7 @@ export class BusyRestarts {
     this.#notes = new RestartNotes(hostPaths(deps.dataDir).restarts);
   }
 
-  /** Registers the request handler. Call it before the network starts, or peers assume an earlier version. */
+  /** Registers the request handler. Call it before the network starts. */
   serve(network: Pick<Network, "handle">): Promise<void> {
     return answerOn(network, { protocol: RESTART_PROTOCOL, question: Question }, (peer, { ask, ...vm }) => {
       const note: RestartNote = { role: "destination", peer, ...vm, atMs: Date.now() };
@@ -112,7 +111,7 @@ export class BusyRestarts {
         ...(busyRemedy !== undefined && { busyRemedy }),
       });
     try {
-      await this.#announce(note);
+      await this.#ask("expect", note);
       await this.#notes.put(note);
     } catch (error) {
       throw stays("the VM was not restarted", error);
@@ -151,36 +150,11 @@ export class BusyRestarts {
     return { ...report, ...times, wasRestarted: true, ...(boot.notes && { bootNotes: boot.notes }) };
   }
 
-  /** Makes sure that the destination will boot the VM, before its guest is shut down. */
-  async #announce(note: RestartNote): Promise<void> {
-    const { commands, peers, hostName } = this.#deps;
-    if ((await this.#ask("expect", note)) !== undefined) return;
-    if ((await commands.taken(note.peer).catch((): string[] => [])).includes("start")) return;
-    const allow = toType`sojourn allow ${hostName} --only start`;
-    throw new Error(
-      `${peers.nameOf(note.peer)} runs an earlier version, and would not boot the VM: update that host, or run ${allow} there`,
-    );
-  }
-
-  /** Sends a restart request to the destination. Returns undefined if that host runs an earlier version. */
-  async #ask(
-    ask: "expect" | "boot",
-    { peer: host, domain, generation }: RestartNote,
-  ): Promise<Boot | undefined> {
+  /** Sends a restart request to the destination. */
+  async #ask(ask: "expect" | "boot", { peer: host, domain, generation }: RestartNote): Promise<Boot> {
     const signal = AbortSignal.any([AbortSignal.timeout(ANSWER_MS[ask]), this.#stopping.signal]);
-    try {
-      return Boot.parse(
-        await askHost(
-          this.#deps.links,
-          { host, protocol: RESTART_PROTOCOL },
-          { ask, domain, generation },
-          signal,
-        ),
-      );
-    } catch (error) {
-      if ((error as { code?: string }).code === "NETWORK_NO_PROTOCOL") return undefined;
-      throw error;
-    }
+    const to = { host, protocol: RESTART_PROTOCOL };
+    return Boot.parse(await askHost(this.#deps.links, to, { ask, domain, generation }, signal));
   }
 
   /** Boots the VM on the host that owns it, as soon as that is possible. Never rejects. */
@@ -202,13 +176,10 @@ export class BusyRestarts {
   }
 
   async #bootAtOwner(note: RestartNote, { mayStillRun }: { mayStillRun: boolean }): Promise<Boot> {
-    const { self, metadata, commands } = this.#deps;
+    const { self, metadata } = this.#deps;
     const { domain, peer, generation } = note;
     const record = await metadata.domains.get(domain);
-    if (record?.owner === peer && record.generation === generation + 1) {
-      const start = { method: "start", params: { domain, generation: generation + 1 }, by: USER } as const;
-      return (await this.#ask("boot", note)) ?? bootOf(commands.send(peer, start));
-    }
+    if (record?.owner === peer && record.generation === generation + 1) return this.#ask("boot", note);
     if (record?.owner !== self || record.generation !== generation)
       return { outcome: "failed", reason: "the VM has been moved or removed meanwhile" };
     if (!isOffState(record.state))

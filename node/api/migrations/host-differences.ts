@@ -12,8 +12,7 @@ import { networkDifferences } from "../networks/network-outlook.ts";
 
 /**
  * Returns a function that asks one host what it lacks to run the VM. `asked`: the answer of `peers.ask`, if the caller
- * has it already. If the host cannot be asked, because it is away or runs an earlier version, the function returns
- * only what the records of networks say.
+ * has it already. If the host cannot be asked, the function returns only what the records of networks say.
  */
 export async function differencesOf(
   deps: ApiDeps,

@@ -5,9 +5,8 @@
 
 import { createHash } from "node:crypto";
 import { messageOf } from "../../../protocol/errors.ts";
-import { diskLayersOf, layerName, layersOf, useOf, withoutFileLayers } from "../../../protocol/layers.ts";
-import { qcow2Names } from "../../../protocol/qcow2-names.ts";
-import { isOffState, travellingConfig } from "../../../protocol/travelling-state.ts";
+import { layerName, layersOf, useOf } from "../../../protocol/layers.ts";
+import { travellingConfig } from "../../../protocol/travelling-state.ts";
 import { blockCountOf } from "../../../protocol/units.ts";
 import { unlessHanging } from "../../../storage/files/hanging-disks.ts";
 import { copiesOf } from "../../../storage/metadata/known-copies.ts";
@@ -17,7 +16,7 @@ import type { BusyOptions } from "../../contract/fields.ts";
 import { isUnfit } from "../../contract/nearest-host.ts";
 import type { HostAsker } from "../../control/peers/host-requests.ts";
 import type { PeerView } from "../../control/peers/peers.ts";
-import { TAKES_NO_LAYERS, TAKES_NO_OFF_DOMAINS, TAKES_NO_QCOW2, wordsOf } from "../../errors/peer-words.ts";
+import { wordsOf } from "../../errors/peer-words.ts";
 import { dataBytesOf } from "../../hypervisors/kernel/data-bytes.ts";
 import type { Candidate, Foretold, HostDifference, PlannedProbe, Probe } from "../../ipc/data-side.ts";
 import type { ApiDeps } from "../deps.ts";
@@ -39,9 +38,6 @@ type Answer = {
   effects?: ReplicationEffects;
 };
 
-/** Matches the error with which earlier versions refuse the `qcow2` setting of a VM. */
-const UNKNOWN_QCOW2 = /unrecognized key[^;]*qcow2/i;
-const UNKNOWN_LAYERS = /unrecognized key[^;]*layers/i;
 const ASKED_MS = 30_000;
 const ASKED_FOR_MS = 2_000;
 
@@ -184,7 +180,7 @@ export async function answerOf(
   request: { candidate: Candidate; state: string },
 ): Promise<Answer> {
   try {
-    const probe = await probeWithLayers(await asked, request);
+    const probe = await probeOf(await asked, request);
     const told = "refusal" in probe ? { refusal: wordsOf(hostName, probe.refusal) } : probe;
     return { host, hostName, probe: told, reachable: true };
   } catch (error) {
@@ -192,43 +188,14 @@ export async function answerOf(
   }
 }
 
-/** Like `probeOf`, but handles earlier versions: they accept no base images, and need local CDs and kernels. */
-async function probeWithLayers(
-  asker: Pick<HostAsker, "probe">,
-  request: { candidate: Candidate; state: string },
-): Promise<Probe> {
-  const { candidate } = request;
-  const answer = await probeOf(asker, request);
-  if (layersOf(candidate.domain).length === 0 || "copies" in answer) return answer;
-  if (!UNKNOWN_LAYERS.test(answer.refusal)) return answer;
-  if (diskLayersOf(candidate.domain).length > 0) return { refusal: TAKES_NO_LAYERS };
-  return probeOf(asker, {
-    ...request,
-    candidate: { ...candidate, domain: withoutFileLayers(candidate.domain) },
-  });
-}
-
-/**
- * Asks whether the host would take the VM. Earlier versions take only running VMs, and refuse a stopped one with an
- * error about its settings. To detect that, this asks again as if the VM were running.
- */
-async function probeOf(
+/** Asks whether the host would take the VM. */
+function probeOf(
   asker: Pick<HostAsker, "probe">,
   { candidate, state }: { candidate: Candidate; state: string },
 ): Promise<Probe> {
   const { domain } = candidate;
   const travelling = { ...domain, config: travellingConfig(state, domain.config) };
-  const answer = await asker.probe({ ...candidate, domain: travelling }, AbortSignal.timeout(ASKED_MS));
-  if ("copies" in answer) {
-    if (qcow2Names(domain).length === 0) return answer;
-    // Sojourn's first version has no qcow2 and does not check settings. Detect it: it accepts invalid settings, too.
-    const wrong = { ...candidate, domain: { ...domain, config: '{"qcow2":false}' } };
-    const isBlind = "copies" in (await asker.probe(wrong, AbortSignal.timeout(ASKED_MS)));
-    return isBlind ? { refusal: TAKES_NO_QCOW2 } : answer;
-  }
-  const ifItRan = isOffState(state) ? await asker.probe(candidate, AbortSignal.timeout(ASKED_MS)) : answer;
-  if ("copies" in ifItRan) return { refusal: TAKES_NO_OFF_DOMAINS };
-  return UNKNOWN_QCOW2.test(ifItRan.refusal) ? { refusal: TAKES_NO_QCOW2 } : ifItRan;
+  return asker.probe({ ...candidate, domain: travelling }, AbortSignal.timeout(ASKED_MS));
 }
 
 /**
@@ -239,7 +206,7 @@ export async function learnMoves({ data }: Pick<ApiDeps, "data">, asker: HostAsk
   try {
     await data().plans.learnMoves(asker.host, await asker.moves(AbortSignal.timeout(ASKED_FOR_MS)));
   } catch {
-    // The host does not answer, or runs an earlier version. The forecast is then made without its answer.
+    // The host does not answer. The forecast is then made without its answer.
   }
 }
 

@@ -4,11 +4,9 @@ import type { Point } from "../../../protocol/messages.ts";
 import type { ReplicationRecord } from "../../../storage/metadata/records.ts";
 import type { PlanRow } from "../../contract/api.ts";
 import type { HostAsker } from "../../control/peers/host-requests.ts";
-import { HostRefusal } from "../../control/peers/request.ts";
-import type { HeldPoints } from "../../ipc/held-points.ts";
 import type { ApiDeps } from "../deps.ts";
 
-export type ReplicationEffects = Pick<PlanRow, "protectionLost" | "replicationChanges" | "pointsLost">;
+export type ReplicationEffects = Pick<PlanRow, "replicationChanges" | "pointsLost">;
 
 const ASKED_MS = 30_000;
 
@@ -23,34 +21,14 @@ export async function replicationOutlook(
 ): Promise<ReplicationEffects & { exact?: Point }> {
   const id = replications[0]?.domain;
   if (id === undefined) return {};
-  let held: HeldPoints;
-  try {
-    held = await destination.points(id, AbortSignal.timeout(ASKED_MS));
-  } catch (error) {
-    // Hosts of earlier versions lack this RPC method.
-    const isScheduled = replications.some(({ everyMs }) => everyMs !== undefined);
-    return error instanceof HostRefusal && isScheduled ? { protectionLost: true } : {};
-  }
-  const { exact, atMove } = held;
-  const knowsChoices = atMove !== undefined;
-  const replicationChanges = await data().replication.changesOfMove(id, {
-    to: destination.host,
-    knowsChoices,
-  });
-  const pointsLost = atMove === undefined ? lostAtEarlierVersion(held) : atMove.pointsLost;
+  // Ignore the error: the plan reports a host that does not answer.
+  const held = await destination.points(id, AbortSignal.timeout(ASKED_MS)).catch(() => undefined);
+  if (held === undefined) return {};
+  const { exact, atMove: { pointsLost } = {} } = held;
+  const replicationChanges = await data().replication.changesOfMove(id, destination.host);
   return {
     ...(exact && { exact }),
     ...(replicationChanges.length > 0 && { replicationChanges }),
     ...(pointsLost && { pointsLost }),
-  };
-}
-
-/** Version 0.4.0 deletes the ordinary points that it has set aside as soon as it sets others aside. */
-function lostAtEarlierVersion({ points, setAside = [] }: HeldPoints): PlanRow["pointsLost"] {
-  const lost = setAside.filter(({ ownEndUntilMs }) => ownEndUntilMs === undefined).map(({ name }) => name);
-  if (points.length < 2 || lost.length === 0) return undefined;
-  return {
-    points: lost,
-    reason: "its earlier version of Sojourn keeps only the points that it has set aside last",
   };
 }

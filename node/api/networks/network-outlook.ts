@@ -12,7 +12,6 @@ import type { DomainRecord } from "../../../storage/metadata/records.ts";
 import type { HostDifference, PlanNetwork } from "../../contract/api.ts";
 import { isolation } from "../../control/networks/guest-faults.ts";
 import { cardNetworksOf, validCardsOf } from "../../control/networks/network-usage.ts";
-import { MTU } from "../../control/networks/signed-record.ts";
 import type { ApiDeps } from "../deps.ts";
 import { hostNameOf } from "../names.ts";
 import { cutOffAt } from "./guest-rows.ts";
@@ -72,13 +71,9 @@ function differencesOn(deps: ApiDeps, move: Move, cutOff: Obstacle | undefined):
     const isFatal = !isOff && knownCutOff(deps, { ...move, host: deps.self }) === undefined;
     differences.push({ text: `${cutOffWords(domain, name)}: ${cutOff.reason} (${cutOff.remedy})`, isFatal });
   }
-  // A tied host of an earlier version does not publish its MTU. On any other, the bridge has the usual one.
-  const mtu = there!.mtu ?? (there!.lan ? MTU.max : MTU.usual);
-  if (mtu < (here!.mtu ?? 0)) {
-    const remedy =
-      there!.mtu === undefined
-        ? "update Sojourn there"
-        : "give the LAN's bridge the same MTU on all tied hosts";
+  const { mtu } = there!;
+  if (mtu !== undefined && mtu < (here!.mtu ?? 0)) {
+    const remedy = "give the LAN's bridge the same MTU on all tied hosts";
     const text = `${name} has the MTU ${mtu} there, and ${here!.mtu} here, so larger frames get lost (${remedy})`;
     differences.push({ text, isFatal: false });
   }

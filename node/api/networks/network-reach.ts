@@ -33,9 +33,7 @@ export async function whyUnlinkable(
   host: string,
 ): Promise<string | undefined> {
   const part = parts.find((each) => each.host === host);
-  // A host of an earlier version publishes no guests, and lacks the method.
-  if (part?.guests === undefined || isExit(part) || !deps.membership.active().includes(host))
-    return undefined;
+  if (part === undefined || isExit(part) || !deps.membership.active().includes(host)) return undefined;
   const question = { method: "network-reach", params: { id } } as const;
   const answer = await deps.reader.read(host, question, ANSWER_MS).catch(() => undefined);
   return answer?.problem?.slice(0, OBSTACLE_LENGTH_MAX);

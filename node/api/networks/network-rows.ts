@@ -95,8 +95,6 @@ export function absenceOf(deps: ApiDeps, { id, definition, hosts }: NetworkView,
       reason: "it was not named in --hosts",
       remedy: `${toType`sojourn network attach ${definition.name} --hosts ${hostNameOf(deps, host)}`} lets it in`,
     };
-  if (networks.records.isUnaware(host))
-    return { reason: "its version of Sojourn has no networks", remedy: "update Sojourn there" };
   const isInNamesake = networks
     .all()
     .some(

@@ -177,10 +177,7 @@ async function points(deps: ApiDeps, query: string): Promise<Api["points"]["resu
   return [...scheduled, ...others].map(withKept);
 }
 
-/**
- * Asks a host which recovery points of the VM it keeps. Returns undefined if it does not answer, or runs an earlier
- * version.
- */
+/** Asks a host which recovery points of the VM it keeps. Returns undefined if it does not answer. */
 async function heldBy(deps: ApiDeps, host: string, domain: string): Promise<HeldPoints | undefined> {
   if (host === deps.self) return deps.data().replication.heldPoints(domain);
   if (deps.membership.view(host)?.status === "dead") return undefined;

@@ -22,7 +22,7 @@ import { olderStates } from "../domains/older-rows.ts";
 import { failoverWants } from "../failover/failover-notices.ts";
 import { stuckRestarts, unreadyRestarts } from "../failover/failover-problems.ts";
 import type { Failover } from "../failover/failovers.ts";
-import { lostAmong, lostHosts, NAMED_MAX } from "../failover/lost-hosts.ts";
+import { lostAmong, lostHosts } from "../failover/lost-hosts.ts";
 import { checkProblems } from "../health/check-problems.ts";
 import type { ToldHealth } from "../health/cluster-health.ts";
 import { lateCopies } from "../health/late-replicas.ts";
@@ -284,7 +284,6 @@ const RULES: readonly ((facts: StatusFacts) => Want[])[] = [
   },
   savedInPart,
   foreignPaths,
-  endingAtReboot,
   untrackedWrites,
   unreadyRestarts,
   singleRelayRisks,
@@ -329,33 +328,6 @@ function takenPort({ hostName, http }: StatusFacts): Want[] {
   }
   const says = `Another program uses ${http.takenAddress}, so the page of ${hostName} is at ${http.url}`;
   return [{ ...want, isUrgent: false, says }];
-}
-
-/**
- * Reports VMs whose QEMU exits when the guest reboots, because of a bug in the earlier version that moved them here.
- */
-function endingAtReboot({ domains, members, hostName }: StatusFacts): Want[] {
-  const names = domains.flatMap(({ name, endsAtReboot }) => (endsAtReboot ? [name] : []));
-  const [first] = names;
-  if (first === undefined) return [];
-  const isAlone = names.length === 1;
-  const other = members.find(({ state, self }) => state === "alive" && !self);
-  const mends = other
-    ? `${toType`sojourn migrate ${first} ${other.hostName}`} fixes`
-    : `${toType`sojourn stop ${first}`} and ${toType`sojourn start ${first}`} fix`;
-  return [
-    {
-      code: "DOMAIN_ENDS_AT_REBOOT",
-      isUrgent: false,
-      host: hostName,
-      ...(isAlone && { domain: first }),
-      says:
-        `An earlier version moved ${named(names)} here with a fault: QEMU ends when the guest reboots or powers off, ` +
-        "and the VM is booted again",
-      remedy: `${mends} ${isAlone ? "that" : `it for ${first}; do the same for the others`}`,
-      domains: names.slice(0, NAMED_MAX),
-    },
-  ];
 }
 
 function narrowPath({ hostName, narrowPaths = [] }: StatusFacts): Want[] {

@@ -11,7 +11,6 @@ type Facts = { hostName: string; portsProblem?: string | undefined; weakWays?: r
 const OPEN_PORTS =
   "forward TCP 4701 and 4702 to one of them and set its control.announce and data.announce, or set router.openPorts there";
 const REMEDIES: ReadonlyMap<string, string> = new Map([
-  ["earlier-version", `update Sojourn on both; or ${OPEN_PORTS}`],
   ["not-carried", `check relay.carries and relay.bytesPerMonthMax on the relay; or ${OPEN_PORTS}`],
   ["unreachable", `check the firewalls between them; behind NAT, ${OPEN_PORTS}`],
 ]);

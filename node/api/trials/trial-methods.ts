@@ -8,7 +8,7 @@ import type { Api, ApiCall, ApiHandlers, Caller, TrialNews, TrialReport } from "
 import { callerName } from "../../contract/caller-name.ts";
 import { methodOf } from "../../contract/methods.ts";
 import { TrialNews as News } from "../../contract/schemas/trials.ts";
-import { knownPart, TakesNoCommands } from "../../control/commands/command-sender.ts";
+import { knownPart } from "../../control/commands/command-sender.ts";
 import { NodeError } from "../../errors/errors.ts";
 import { endingWith } from "../backups/backup-methods.ts";
 import type { ApiDeps } from "../deps.ts";
@@ -140,22 +140,10 @@ async function endTry(
 
 async function ask<M extends Far>(
   { commands }: ApiDeps,
-  { host, hostName }: Host,
+  { host }: Host,
   { method, params, caller }: { method: M; params: Api[M]["params"]; caller: Caller },
   onEvent?: (event: unknown) => void,
 ): Promise<Api[M]["result"]> {
-  try {
-    const answer = await commands.send(host, { method, params, by: callerName(caller) }, onEvent);
-    return knownPart<unknown>(methodOf(method).result, answer) as Api[M]["result"];
-  } catch (error) {
-    // An earlier version that takes other commands, but not this one, answers CONTROL_BAD_REQUEST.
-    if (!(error instanceof TakesNoCommands) && (error as { code?: string }).code !== "CONTROL_BAD_REQUEST")
-      throw error;
-    throw new NodeError("TRIAL_REFUSED", {
-      domain: "the VM",
-      host: hostName,
-      reason: "it runs an earlier version of Sojourn",
-      remedy: `install this version on ${hostName}, too`,
-    });
-  }
+  const answer = await commands.send(host, { method, params, by: callerName(caller) }, onEvent);
+  return knownPart<unknown>(methodOf(method).result, answer) as Api[M]["result"];
 }

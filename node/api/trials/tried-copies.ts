@@ -81,7 +81,7 @@ export class TriedCopies {
       .views()
       .filter(({ host }) => keepers.has(host) && membership.statusOf(host) === "alive");
     const answers = asked.map(async ({ host, hostName }) => {
-      // Ignore the error: the host runs an earlier version, or `status` names it as silent.
+      // Ignore the error: `status` names the host as silent.
       const rows = await reader.read(host, { method: "tried", params: {} }, ANSWER_MS).catch(() => []);
       return rows
         .filter((row) => own.has(row.domain) && isShort(row))

@@ -86,7 +86,7 @@ async function askOthers(deps: ApiDeps): Promise<WeakWaysOfHost[]> {
     ["punched", "relayed"].includes(reach.wayTo(host)?.kind ?? "") || deps.isHidden(host);
   const hosts = membership.active().filter(isBehindNat).slice(0, ASKED_MAX);
   const answers = hosts.map(async (host): Promise<WeakWaysOfHost[]> => {
-    // Ignore the error: the host runs an earlier version, or `status` will name it as silent.
+    // Ignore the error: `status` will name the host as silent.
     const told = await reader
       .read(host, { method: "weak-ways", params: {} }, ANSWER_MS)
       .catch(() => undefined);

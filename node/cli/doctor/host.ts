@@ -8,7 +8,6 @@ import { readdir, readFile } from "node:fs/promises";
 import { createServer } from "node:net";
 import { networkInterfaces } from "node:os";
 import { join, resolve } from "node:path";
-import { toType } from "../../../protocol/command-text.ts";
 import { type NodeConfig, parseConfig } from "../../config/config.ts";
 import { loadConfig } from "../../config/config-file.ts";
 import { configFile } from "../../config/data-folder.ts";
@@ -31,11 +30,6 @@ import { examineSelinux } from "./selinux.ts";
 import { examineService, examineSettings } from "./service.ts";
 import { examineMount, examineStorage } from "./storage.ts";
 import { examineVolumes } from "./volumes.ts";
-
-/** Paths of the completion script: the one that `sojourn completion --help` suggests, and the package's. */
-const FILES = ["etc/bash_completion.d/sojourn", "usr/share/bash-completion/completions/sojourn"];
-/** Earlier scripts contain this text. It makes bash expand names that other hosts have chosen. */
-const EXPANDS_NAMES = 'compgen -W "$(sojourn';
 
 /** Enough for 1 Gbit/s with a round trip of 100 ms, also before Linux 6.6, which uses only half of the setting. */
 const RECEIVED_AT_ONCE_MIN = 25_000_000;
@@ -104,7 +98,6 @@ export async function examineHost(
     mdns,
     ...far,
     ...(await examineNetworks(isUp ? await networksAt(socketPath) : [], { run, root: "/" })),
-    ...(await examineCompletion()),
   ];
 }
 
@@ -262,21 +255,6 @@ export async function examineFarLinks({ isFar, root }: { isFar: boolean; root: s
       remedy: `sysctl -w ${SETTING}="${WANTED}"; a file in /etc/sysctl.d keeps it`,
     },
   ];
-}
-
-/** Reports old completion scripts in which pressing Tab can run a command hidden in another host's name. */
-export async function examineCompletion(root = "/"): Promise<Finding[]> {
-  const texts = await Promise.all(FILES.map((file) => readFile(join(root, file), "utf8").catch(() => "")));
-  return FILES.filter((_, index) => texts[index]!.includes(EXPANDS_NAMES)).map((file) => {
-    const path = join(root, file);
-    return {
-      what: "completion",
-      state: "limited",
-      found: `${path} is of an earlier version`,
-      costs: "when you press Tab, bash runs commands that another host has put into its name",
-      remedy: toType`sojourn completion bash > ${path}`,
-    };
-  });
 }
 
 /**

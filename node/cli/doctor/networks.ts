@@ -22,7 +22,7 @@ const LIBVIRT_ZONE = "usr/lib/firewalld/zones/libvirt.xml";
 const ANY_CONNECTION = { hook: "forward", protocol: "tcp", port: 443 } as const;
 const [DNS_PORT, DHCP_PORT] = [53, 67];
 
-/** Asks the daemon. Returns no networks if it does not answer, or is of an earlier version. */
+/** Asks the daemon. Returns no networks if it does not answer. */
 export async function networksAt(socketPath: string): Promise<OwnNetwork[]> {
   const signal = AbortSignal.timeout(RUN_TIMEOUT_MS);
   try {

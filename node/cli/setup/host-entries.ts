@@ -17,8 +17,7 @@ import {
 import { dirname, join } from "node:path";
 import { NodeError } from "../../errors/errors.ts";
 import { makeFolder } from "../../system/make-folder.ts";
-import { fileState, MARK, writeMarked } from "../../system/marked-file.ts";
-import { isAsWritten } from "./released-files.ts";
+import { fileState, hasOwnChecksum, MARK, writeMarked } from "../../system/marked-file.ts";
 
 /** A file, link or folder to install. `path`: where it belongs on the host. `what`: a description for the user. */
 export type HostEntry = { path: string; what: string } & (
@@ -52,7 +51,7 @@ export function stepsToSetUp(
     return [{ action, path: entry.path, what: entry.what, entry }];
   });
   if (foreign.length > 0) throw new NodeError("SETUP_FOREIGN", { paths: foreign });
-  const removals = stepsToUndo(needless, root, isAsWritten).filter(({ action }) => action === "remove");
+  const removals = stepsToUndo(needless, root, hasOwnChecksum).filter(({ action }) => action === "remove");
   return [...steps, ...removals];
 }
 

@@ -7,13 +7,13 @@ import { namingUnit } from "../../config/service-folder.ts";
 import { NodeError } from "../../errors/errors.ts";
 import { blockScriptEntry } from "../../hypervisors/xen/block-script.ts";
 import { vifScriptEntry } from "../../hypervisors/xen/vif-script.ts";
+import { hasOwnChecksum } from "../../system/marked-file.ts";
 import { type HostEntry, type PlannedStep, stepsToSetUp, stepsToUndo } from "./host-entries.ts";
 import { libvirtEntries } from "./libvirt.ts";
-import { isAsWritten } from "./released-files.ts";
 import { readServiceSettings } from "./service-settings.ts";
 import { limitEntries } from "./shutdown-limits.ts";
 import { UNIT_FOLDER, type UnitOptions, unitEntries } from "./systemd.ts";
-import { FORMER_ENTRY, xenEntries } from "./xen.ts";
+import { xenEntries } from "./xen.ts";
 
 /** Whether the host has Xen's tools. */
 export function hasXen(root: string): boolean {
@@ -35,7 +35,7 @@ export async function planSetup(
   const own = hasPackage ? entriesBesidePackage(unit, root) : forXen ? xenEntries(unit) : unitEntries(unit);
   const entries = [...own, ...(moves ? limits : [])];
   const installed = new Set(entries.map(({ path }) => path));
-  const former = [...(moves ? [] : limits), FORMER_ENTRY, ...(hasPackage ? hiding(unit) : [])];
+  const former = [...(moves ? [] : limits), ...(hasPackage ? hiding(unit) : [])];
   const needless = former.filter(({ path }) => !installed.has(path));
   return stepsToSetUp(entries, root, needless);
 }
@@ -45,7 +45,8 @@ function refuseOverridden({ dataDir }: UnitOptions, root: string): void {
   const named = namingUnit(root);
   if (named === undefined || named.dataDir === dataDir) return;
   const { path } = named;
-  const stays = named.isDropIn || (isPackaged(root) && !isAsWritten(readFileSync(join(root, path), "utf8")));
+  const stays =
+    named.isDropIn || (isPackaged(root) && !hasOwnChecksum(readFileSync(join(root, path), "utf8")));
   if (!stays) return;
   const reason = `${path} starts the daemon with the data folder ${named.dataDir}: name ${dataDir} there first`;
   throw new NodeError("USAGE", { reason });
@@ -70,20 +71,14 @@ function entriesBesidePackage(unit: UnitOptions, root: string): HostEntry[] {
 export function isChangedUnit({ kind, path }: HostEntry, root: string): boolean {
   const file = join(root, path);
   if (kind !== "file" || !path.startsWith(UNIT_FOLDER) || !existsSync(file)) return false;
-  return !isAsWritten(readFileSync(file, "utf8"));
+  return !hasOwnChecksum(readFileSync(file, "utf8"));
 }
 
 /** Plans the removal of everything that `planSetup` may have installed. */
 export function planRemoval(unit: UnitOptions, root: string): PlannedStep[] {
   const ofDaemon: HostEntry = { kind: "file", ...vifScriptEntry(), what: "xl's script for network cards" };
   return stepsToUndo(
-    [
-      ...libvirtEntries(unit.dataDir, root),
-      ...xenEntries(unit),
-      ofDaemon,
-      FORMER_ENTRY,
-      ...limitEntries(root),
-    ],
+    [...libvirtEntries(unit.dataDir, root), ...xenEntries(unit), ofDaemon, ...limitEntries(root)],
     root,
   );
 }

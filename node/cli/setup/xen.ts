@@ -40,18 +40,6 @@ export function xenEntries(options: UnitOptions): HostEntry[] {
   ];
 }
 
-/**
- * A file of earlier versions. It kept the kernel from looking for partitions on every NBD device of the host, also on those
- * that are not Sojourn's.
- */
-export const FORMER_ENTRY: HostEntry = {
-  kind: "file",
-  path: "/etc/modprobe.d/sojourn.conf",
-  text: "",
-  mode: 0o644,
-  what: "of an earlier version: `qemu-nbd --connect` had no partitions",
-};
-
 /** Returns the ids of the VMs whose virtual disks are attached on this host now. */
 export function attachedDomains(root: string): string[] {
   return quietly(() => readdirSync(join(root, DEVICES_FOLDER))) ?? [];

@@ -74,7 +74,6 @@ const config = z
       return false;
     }
   }, "must be JSON")
-  // Normalise MAC addresses now: the stored settings may reach an earlier version, which expects the plain form.
   .overwrite(withPlainMacs);
 
 const vbds = z
@@ -254,8 +253,7 @@ export const domainMethods = {
       adopt: z
         .strictObject({
           reason: z.string().min(1).max(1024),
-          // Clients of earlier versions send a user's name here. It is ignored: the name that the kernel reports is
-          // recorded.
+          // Commands of 0.6.0 send a user's name here. It is ignored: the name that the kernel reports is recorded.
           user: z.string().min(1).max(256).exactOptional(),
           althoughAlive: z.boolean().exactOptional(),
           althoughOlder: z.boolean().exactOptional(),

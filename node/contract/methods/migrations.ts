@@ -75,8 +75,7 @@ export type MigrateOptions = z.output<typeof migrateOptions>;
 export const migrationMethods = {
   /**
    * Forecasts a migration to each host. `measure`: first measures the links that were not measured within the last
-   * hour. `nearest`: asks the hosts that probably need the least data, until this many would accept the VM. Daemons of
-   * earlier versions refuse all parameters but `domain`.
+   * hour. `nearest`: asks the hosts that probably need the least data, until this many would accept the VM.
    */
   plan: method({
     params: z.strictObject({

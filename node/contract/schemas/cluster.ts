@@ -103,10 +103,7 @@ export const OperatorReport = z.strictObject({
   cluster: z.string(),
   key: z.string().describe("the public key; absent while this host follows none").exactOptional(),
   waiting: z.array(AdmittedRow).readonly().describe("admitted by a member, and not allowed by the operator"),
-  unaware: z
-    .array(z.string())
-    .readonly()
-    .describe("names of connected members whose version does not know operators' keys"),
+  unaware: z.array(z.string()).readonly().describe("always empty"),
 });
 export type OperatorReport = z.infer<typeof OperatorReport>;
 

@@ -113,13 +113,6 @@ export const DomainRow = z.strictObject({
       "what the VM's last recovery points, backup or export have left out; only its own host reports this",
     )
     .exactOptional(),
-  endsAtReboot: z
-    .literal(true)
-    .describe(
-      "an earlier version of Sojourn moved the VM to this host, so its QEMU ends when the guest reboots, and the " +
-        "VM is booted again; another move mends that; only the VM's own host reports this",
-    )
-    .exactOptional(),
   restarting: z
     .literal(true)
     .describe("the VM's host is restarting its data process, so the state comes from the journal")

@@ -175,12 +175,6 @@ export const HopReport = z.strictObject({
     "what the source read of the disks to compare them; the destination read the same ranges",
   ).exactOptional(),
   ...replicationEffects,
-  protectionLost: z
-    .boolean()
-    .describe(
-      "true if the VM was replicated, and the destination runs a version that does not go on with that",
-    )
-    .exactOptional(),
   layers: z
     .strictObject({ bytesSent: Bytes, durationMs: Milliseconds })
     .describe("base images, CDs and kernels that were sent first; the other figures do not include them")
@@ -269,12 +263,6 @@ export const PlanRow = z.strictObject({
   refusal: z.string().describe("why the destination would refuse the VM").exactOptional(),
   protection: Protection.describe("the replication to that host").exactOptional(),
   ...replicationEffects,
-  protectionLost: z
-    .boolean()
-    .describe(
-      "true if the VM is replicated, and the destination runs a version that would not go on with that",
-    )
-    .exactOptional(),
   networks: z
     .array(PlanNetwork)
     .readonly()

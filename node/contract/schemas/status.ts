@@ -29,7 +29,6 @@ export const WantCode = z.enum([
   "PORTS_NOT_OPENED",
   "NO_WAY",
   "DISK_NEARLY_FULL",
-  "DOMAIN_ENDS_AT_REBOOT",
   "DISK_NOT_SAVED",
   "SETTINGS_NOT_SAVED",
   "TRACKER_NOT_TRUSTED",

@@ -40,10 +40,7 @@ export class ClusterGossip {
   readonly #deps: ClusterGossipDeps;
   readonly #members: Exchange;
   readonly #secrets: Exchange;
-  /**
-   * Exchanges the statements that the cluster's operator signed. Hosts of earlier versions do not offer this
-   * protocol.
-   */
+  /** Exchanges the statements that the cluster's operator signed. */
   readonly #operator: Exchange;
   readonly #offences: OffenceLog;
   #timer: NodeJS.Timeout | undefined;
@@ -140,21 +137,9 @@ export class ClusterGossip {
     return told.length === 0 ? undefined : Promise.all(told);
   }
 
-  /**
-   * Compares the operator's statements with every connected member, so that both get what they lack. Returns the
-   * members that run an earlier version, which does not know such statements.
-   */
-  async unaware(): Promise<string[]> {
-    const unaware = await Promise.all(
-      this.#connections().map(async (connection) => {
-        const { peer } = connection;
-        return this.#operator.run(connection).then(
-          () => [],
-          (error: { code?: string }) => (error.code === "NETWORK_NO_PROTOCOL" ? [peer] : []),
-        );
-      }),
-    );
-    return unaware.flat();
+  /** Compares the operator's statements with every connected member, so that both get what they lack. Never rejects. */
+  async compareOperator(): Promise<void> {
+    await Promise.allSettled(this.#connections().map((connection) => this.#operator.run(connection)));
   }
 
   #spread({ news, secrets, operator, from }: ClusterChange): void {

@@ -190,9 +190,9 @@ export class HostCluster {
     await this.announce();
   }
 
-  /** Returns the connected members whose version does not know operators' keys. */
-  async unaware(): Promise<string[]> {
-    return (await this.#gossip?.unaware()) ?? [];
+  /** Compares the operator's statements with every connected member. */
+  async compareOperator(): Promise<void> {
+    await this.#gossip?.compareOperator();
   }
 
   /** Stops gossip, and waits until the cluster's files are written. Call it when the network has stopped. */

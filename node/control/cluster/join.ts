@@ -155,7 +155,6 @@ function* answerFrames({ genesis, statements, secrets, operator }: Membership): 
   yield encodeExchange({ type: "end" });
   for (const frame of itemFrames(secrets.map(encodeSecret))) yield encodeExchange(frame);
   yield encodeExchange({ type: "end" });
-  // Add nothing more if there are no operator's statements. Hosts of earlier versions read only the parts above.
   if (operator.length === 0) return;
   for (const frame of itemFrames(operator)) yield encodeExchange(frame);
   yield encodeExchange({ type: "end" });

@@ -1,6 +1,6 @@
 /**
  * The file in which a host keeps the signed statements of the operator whose key it trusts. It holds no secret: the
- * operator's private key is on no host. Earlier versions do not know the file, and use only the members' statements.
+ * operator's private key is on no host.
  *
  *     {"format": "sojourn-operator-v1", "cluster": "…", "key": "12D3…", "statements": […]}
  */

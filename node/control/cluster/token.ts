@@ -5,7 +5,7 @@
  *           varint count · name address … · relays · secret[32] · checksum[4], the beginning of the SHA-256 of all before
  *   relays = nothing in version 1; in version 2: varint count · name address …
  *
- * Earlier versions of Sojourn read only version 1, so only a token with relays has version 2.
+ * Only a token with relays has version 2.
  *
  * The secret gives the right to join, and is the key of the joining connection. The inviter finds its invitation by
  * the key id, which is derived from the secret. The expiry in the token only informs the joiner: the inviter checks

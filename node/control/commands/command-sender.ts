@@ -29,11 +29,6 @@ const ANSWER_TIMEOUT_MS = 10_000;
 const PATIENCE_MS = 60_000;
 const RETRY_MS = 500;
 
-/** Thrown if the other host runs an earlier version, which accepts no commands from other hosts. */
-export class TakesNoCommands extends Error {
-  override readonly name = "TakesNoCommands";
-}
-
 /** Thrown if the VM is not on the host that was asked. `movedTo` is the host that has it now. */
 export class MovedOn extends ApiError {
   readonly movedTo: string;
@@ -52,7 +47,7 @@ export class CommandSender {
     this.#deps = deps;
   }
 
-  /** Asks a host which commands it accepts from this one. Throws TakesNoCommands, PEER_UNREACHABLE. */
+  /** Asks a host which commands it accepts from this one. Throws PEER_UNREACHABLE. */
   async taken(host: string): Promise<HostCommand[]> {
     const said = await this.#askOnce(host, { ask: "taken" });
     const commands = said.say === "taken" ? said.commands : [];
@@ -61,7 +56,7 @@ export class CommandSender {
 
   /**
    * Sends a command, and returns the result of the other host's method. The caller must check that result. Throws the
-   * other host's error. Throws TakesNoCommands, MovedOn or PEER_UNREACHABLE if nothing was done, and
+   * other host's error. Throws MovedOn or PEER_UNREACHABLE if nothing was done, and
    * COMMAND_UNANSWERED if it is not known whether anything was done.
    */
   async send(
@@ -106,14 +101,13 @@ export class CommandSender {
     }
   }
 
-  /** Sends a read-only request, and returns the answer. Throws TakesNoCommands, PEER_UNREACHABLE. */
+  /** Sends a read-only request, and returns the answer. Throws PEER_UNREACHABLE. */
   async #askOnce(host: string, asked: Asked): Promise<Said> {
     const signal = AbortSignal.any([AbortSignal.timeout(ANSWER_TIMEOUT_MS), this.#stopping.signal]);
     try {
       return await this.#ask(host, asked, { signal });
     } catch (error) {
       if (error instanceof NodeError) throw error;
-      if ((error as { code?: string }).code === "NETWORK_NO_PROTOCOL") throw new TakesNoCommands();
       const reason = messageOf(error);
       throw new NodeError("PEER_UNREACHABLE", { host: this.#deps.nameOf(host), reason }, { cause: error });
     }

@@ -81,10 +81,7 @@ export class CommandTaker {
     this.#deps = deps;
   }
 
-  /**
-   * Registers the handler of other hosts' commands. Call it before the network starts: if there is no handler, other
-   * hosts believe that this one runs an earlier version.
-   */
+  /** Registers the handler of other hosts' commands. Call it before the network starts. */
   async serve(network: Pick<Network, "handle">): Promise<void> {
     await network.handle(COMMANDS_PROTOCOL, async (channel) => {
       try {

@@ -153,8 +153,6 @@ async function invite(
 
 /** Turns the error of a failed request to the host `name` into a sentence for the user. */
 export function silenceOf(error: unknown, name: string): string {
-  if ((error as { code?: string }).code === "NETWORK_NO_PROTOCOL")
-    return `${name} runs an earlier version of Sojourn, which has no failover; install this version there, too`;
   return `${name} cannot take part in its failover: ${wordsOf(name, messageOf(error))}`;
 }
 

@@ -178,12 +178,11 @@ export class FailoverLink {
   }
 
   async fitness(host: string, { id, name, hypervisor, config }: FailoverCandidate): Promise<Fitness> {
-    // CDs and kernels do not matter for fencing, and an earlier version could not read settings with their layers.
+    // CDs and kernels do not matter for fencing.
     const domain = withoutFileLayers({ id, name, hypervisor, config });
     return Fitness.parse(await this.#ask(host, { ask: "fitness", domain }));
   }
 
-  /** Rejects if the host runs an earlier version without this RPC method. */
   async promise(
     host: string,
     asked: { domain: string; claim: Claim },
@@ -200,7 +199,7 @@ export class FailoverLink {
     return Outlook.parse(await this.#ask(host, { ask: "outlook", domain }, timeoutMs));
   }
 
-  /** Announces this host's shutdown. Rejects if the peer runs an earlier version without this RPC method. */
+  /** Announces this host's shutdown. */
   async farewell(host: string, timeoutMs: number): Promise<void> {
     await this.#ask(host, { ask: "farewell" }, timeoutMs);
   }

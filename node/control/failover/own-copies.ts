@@ -100,7 +100,7 @@ export class OwnCopies {
     if (!living().includes(owner)) return false;
     return link.outlook(owner, domain, OWNER_WITHIN_MS).then(
       ({ isLeaseless = false }) => isLeaseless,
-      (error: unknown) => (error as { code?: string }).code === "NETWORK_NO_PROTOCOL",
+      () => false,
     );
   }
 
@@ -156,7 +156,7 @@ export class OwnCopies {
     if ("obstacle" in promise) return promise;
     const { generation, waitsMs, replica: own } = promise;
     if (await this.#isLeaseless(domain, claim.owner)) {
-      const why = "it runs an earlier version of Sojourn, or its data folder came from a backup";
+      const why = "its data folder came from a backup";
       return { obstacle: `${nameOf(claim.owner)} is up, and may run the VM without a lease: ${why}` };
     }
     if (waitsMs > 0) return { obstacle: `it has just booted, and waits ${Math.ceil(waitsMs / 1000)} s more` };
@@ -164,7 +164,7 @@ export class OwnCopies {
       this.#damaged.delete(domain);
       return { generation };
     }
-    // Reuse a running comparison. Earlier versions ignore damage, so hosts could otherwise ask each other in a loop.
+    // Reuse a running comparison, or hosts could ask each other in a loop.
     if (!this.#comparing.has(domain))
       this.#comparing.set(
         domain,

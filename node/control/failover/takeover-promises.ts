@@ -29,7 +29,7 @@ export class TakeoverPromises {
     this.#deps = deps;
   }
 
-  /** Returns the last answers by host. A host of version 0.4.0 or earlier gives none. */
+  /** Returns the last answers by host. */
   of(domain: FailoverDomain): Map<string, TakeoverPromise> {
     const answers = this.#answers.get(domain);
     if (answers?.about !== this.#aboutOf(domain)) return new Map();

@@ -97,8 +97,8 @@ export class ClusterLabels {
   }
 
   /**
-   * Returns what a VM on the host `owner` has. If another host has the VM, and has published no record because it runs
-   * an earlier version, any member's record is shown.
+   * Returns what a VM on the host `owner` has. If another host has the VM, and has published no record yet, any member's
+   * record is shown.
    */
   ofDomain(domain: string, owner: string): DomainLabels {
     const isMine = owner === this.#deps.self;

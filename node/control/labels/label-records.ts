@@ -225,7 +225,7 @@ export class LabelRecords {
     );
   }
 
-  /** The next comparison makes up for a failed exchange. Hosts of earlier versions refuse all of them. */
+  /** The next comparison makes up for a failed exchange. */
   #failed(peer: string, error: unknown): void {
     this.#deps.log.debug("labels were not exchanged", { peer, reason: messageOf(error) });
   }

@@ -380,7 +380,7 @@ export class HostNetworks {
     const isUnasked = definition.subnet !== undefined && !mayBeGateway(part);
     if (part.obstacle || isUnasked || (lan ?? definition.subnet) === undefined) {
       this.#probes.endExit(id);
-      // Publish this as an obstacle, or hosts of earlier versions would wait for this one to take over.
+      // Publish this as an obstacle, which `status` and `network list` show.
       const reason = "it runs no VM on the network, and was not attached";
       const remedy = `${toType`sojourn network attach ${definition.name}`} there allows it`;
       return isUnasked && needsLinks(part) ? { noExit: { reason, remedy, isUnasked } } : {};

@@ -12,7 +12,6 @@ import { type HostRecord, NETWORKS_PROTOCOL, networksIn } from "../../../protoco
 import { untilAborted } from "../../../storage/turns.ts";
 import { JsonFile } from "../../system/json-file.ts";
 import type { Log } from "../../system/log.ts";
-import { NetworkError } from "../../transport/errors.ts";
 import type { HostSigner } from "../../transport/host-signer.ts";
 import type { KeyedNetwork } from "../../transport/key-ring.ts";
 import type { Connection } from "../../transport/network.ts";
@@ -50,8 +49,6 @@ export class NetworkRecords {
   readonly #exchange: Exchange;
   readonly #offences: OffenceLog;
   readonly #file: JsonFile<z.infer<typeof RecordsFile>>;
-  /** Hosts whose Sojourn version does not support networks. */
-  readonly #unaware = new Set<string>();
   /** Resolves when this host has applied the newest records. One that was not stored is fetched again after a restart. */
   #followed: Promise<unknown> | undefined;
   #isLost = false;
@@ -116,11 +113,6 @@ export class NetworkRecords {
   hostsIn(network: string): string[] {
     const records = this.#ofMembers().map(({ record }) => record);
     return records.filter(({ parts }) => parts.some(({ id }) => id === network)).map(({ host }) => host);
-  }
-
-  /** Whether the last exchange showed that the host's Sojourn version does not support networks. */
-  isUnaware(host: string): boolean {
-    return this.#unaware.has(host);
   }
 
   /** Stores this host's new record, if it differs, and begins to send it to the other members. */
@@ -201,9 +193,7 @@ export class NetworkRecords {
   async #noting(host: string, exchange: Promise<void>): Promise<void> {
     try {
       await exchange;
-      this.#unaware.delete(host);
     } catch (error) {
-      if (error instanceof NetworkError && error.code === "NETWORK_NO_PROTOCOL") this.#unaware.add(host);
       this.#deps.log.debug("records of networks were not exchanged", {
         peer: host,
         reason: messageOf(error),

@@ -34,7 +34,6 @@ export function reserved(
       "it extends a LAN, and has no gateway",
       "set fixed leases and forwarded ports in the LAN's router",
     );
-  refuseEarlierVersions(network, wish);
   const [mac] = macsOf(network, wish);
   if (mac === undefined)
     throw hindered(
@@ -70,18 +69,6 @@ export function released(network: NetworkView, wish: ReservationWish): Reservati
   const unknown = ended.find((text) => !before.ports.map(portText).includes(text));
   if (unknown !== undefined) throw hindered(`port ${unknown} is not forwarded to ${wish.name}`, remedy);
   return { ...before, ports: before.ports.filter((port) => !ended.includes(portText(port))), atMs };
-}
-
-/** A host of an earlier version publishes no guests, and ignores reservations. */
-function refuseEarlierVersions({ parts }: NetworkView, { name, host }: ReservationWish): void {
-  const gateways = parts.filter(({ gatewaySinceMs }) => gatewaySinceMs !== undefined);
-  if (gateways.length > 0 && gateways.every(({ guests }) => guests === undefined))
-    throw hindered(
-      "its gateway runs an earlier version, which has neither fixed addresses nor forwarded ports",
-      "update Sojourn on the gateway; `sojourn network list` names that host",
-    );
-  if (parts.some((part) => part.host === host && part.guests === undefined))
-    throw hindered(`the host of ${name} runs an earlier version`, "update Sojourn there");
 }
 
 function refuseTakenPorts(network: NetworkView, mac: string, ports: readonly ForwardedPort[]): void {

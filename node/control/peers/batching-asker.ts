@@ -13,8 +13,6 @@ const REQUEST_MS = 500;
 const SINGLES_AT_ONCE = 8;
 
 export class BatchingAsker extends HostAsker {
-  /** The host has refused a batch, as earlier versions do. It then gets single requests. */
-  isOld = false;
   readonly #waiting: Waiting[] = [];
   readonly #batches = new Turns();
   readonly #singles = new Lanes(SINGLES_AT_ONCE);
@@ -44,24 +42,15 @@ export class BatchingAsker extends HostAsker {
   }
 
   async #sendBatch(batch: readonly Waiting[]): Promise<void> {
-    const answers = this.isOld ? [] : await this.#answersTo(batch.map(({ question }) => question));
+    const questions = batch.map(({ question }) => question);
+    const timeoutMs = ANSWER_MS + questions.length * REQUEST_MS;
+    const answers = BatchAnswers.parse(await this.#send({ ask: "batch", questions }, timeoutMs));
     for (const [index, { question, resolve, reject }] of batch.entries()) {
       const said = answers[index];
       // A host leaves out the last answers if they do not fit into its message.
       if (said === undefined) resolve(this.#singles.run(() => this.#send(question, ANSWER_MS)));
       else if ("error" in said) reject(new HostRefusal(said.error));
       else resolve(said.answer);
-    }
-  }
-
-  async #answersTo(questions: Question[]): Promise<BatchAnswers> {
-    try {
-      const timeoutMs = ANSWER_MS + questions.length * REQUEST_MS;
-      return BatchAnswers.parse(await this.#send({ ask: "batch", questions }, timeoutMs));
-    } catch (error) {
-      if (!(error instanceof HostRefusal)) throw error;
-      this.isOld = true;
-      return [];
     }
   }
 

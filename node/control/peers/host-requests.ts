@@ -153,7 +153,6 @@ export type HostAnswers = {
 export function serveRequests(network: Network, answers: HostAnswers): Promise<void> {
   const lanes = new Lanes(ANSWERED_AT_ONCE);
   return answerOn(network, { protocol: HOSTS_PROTOCOL, question: Question }, async (peer, question) => {
-    if (question.ask === "probe") return withoutRoom(await answers.probe(peer, question));
     if (question.ask !== "batch") return answerTo(answers, peer, question);
     const all = question.questions.map((each) =>
       lanes.run(() => answerOf(() => answerTo(answers, peer, Single.parse(each)))),
@@ -164,13 +163,6 @@ export function serveRequests(network: Network, answers: HostAnswers): Promise<v
       return bytes <= BATCH_ANSWERS_BYTES_MAX;
     });
   });
-}
-
-/** Earlier versions refuse an answer with `room`. They send no batches. */
-function withoutRoom(probe: Probe): Probe {
-  if ("refusal" in probe) return probe;
-  const { room: _, ...known } = probe;
-  return known;
 }
 
 async function answerTo(answers: HostAnswers, peer: string, question: Single): Promise<unknown> {
@@ -221,10 +213,7 @@ export class HostAsker {
     return facts;
   }
 
-  /**
-   * Returns the peer's view of its link to each member. Rejects if the peer runs an earlier version, which lacks this
-   * RPC method.
-   */
+  /** Returns the peer's view of its link to each member. */
   async hears(signal: AbortSignal): Promise<readonly Heard[]> {
     return z
       .array(Heard)
@@ -232,10 +221,7 @@ export class HostAsker {
       .parse(await this.request({ ask: "hears" }, signal));
   }
 
-  /**
-   * Returns the peer's latest migrations to this host. Rejects if the peer runs an earlier version, which lacks this
-   * RPC method.
-   */
+  /** Returns the peer's latest migrations to this host. */
   async moves(signal: AbortSignal): Promise<readonly ToldMove[]> {
     return z
       .array(ToldMove)
@@ -252,33 +238,24 @@ export class HostAsker {
     return { ...answer, layers: answer.layers.flatMap((masked) => hashes.get(masked) ?? []) };
   }
 
-  /**
-   * Returns what the peer lacks to run the VM. Rejects if the peer runs an earlier version, which lacks this RPC
-   * method.
-   */
+  /** Returns what the peer lacks to run the VM. */
   async differences({ domain, needs }: Needy, signal: AbortSignal): Promise<readonly HostDifference[]> {
     return Differences.parse(
       await this.request({ ask: "differences", domain: forAnyMember(domain), needs }, signal),
     );
   }
 
-  /**
-   * Returns the machine types that the peer's QEMU supports; none if it has no QEMU. Rejects if the peer runs an
-   * earlier version, which lacks this RPC method.
-   */
+  /** Returns the machine types that the peer's QEMU supports; none if it has no QEMU. */
   async machines(signal: AbortSignal): Promise<readonly string[]> {
     return Machines.parse(await this.request({ ask: "machines" }, signal));
   }
 
-  /** Undefined if the peer lacks the hypervisor. Rejects if it runs version 0.4.0 or earlier. */
+  /** Undefined if the peer lacks the hypervisor. */
   async cpuOffer(hypervisor: string, signal: AbortSignal): Promise<string | undefined> {
     return CpuAnswer.parse(await this.request({ ask: "cpu", hypervisor }, signal)).offer;
   }
 
-  /**
-   * Returns the peer's recovery points of the VM. Rejects if the peer runs an earlier version, which lacks this RPC
-   * method.
-   */
+  /** Returns the peer's recovery points of the VM. */
   async points(domain: string, signal: AbortSignal): Promise<HeldPoints> {
     return HeldPoints.parse(await this.request({ ask: "points", domain }, signal));
   }

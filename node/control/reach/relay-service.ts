@@ -11,7 +11,6 @@ import {
   type Arranged,
   askOver,
   type Come,
-  isEarlierVersion,
   SEAT_ADDRESSES_MAX,
   type Terms,
 } from "./requests.ts";
@@ -72,9 +71,6 @@ export class RelayService {
         signal,
       );
     } catch (error) {
-      if (isEarlierVersion(error)) {
-        return { obstacle: "earlier-version", reason: `${nameOf(other)} runs an earlier version` };
-      }
       return {
         obstacle: "unreachable",
         reason: `${nameOf(other)} does not connect to the relay: ${messageOf(error)}`,

@@ -5,7 +5,7 @@ import type { Appointment, Arranger, Outcome, Tried } from "../../transport/meet
 import { endpointsOf } from "../../transport/meeting/targets.ts";
 import type { Connection } from "../../transport/network.ts";
 import type { ReachDeps, ReachOptions } from "./reach-deps.ts";
-import { type Arrange, Arranged, askOver, isEarlierVersion, type Lane, type Obstacle } from "./requests.ts";
+import { type Arrange, Arranged, askOver, type Lane, type Obstacle } from "./requests.ts";
 
 /** Hole punching fails 5 % of the time even where routers allow it, so give up only after two failures in a row. */
 const PUNCH_FAILURES_MAX = 2;
@@ -14,11 +14,9 @@ const PUNCH_PAUSE_MS = 10 * 60_000;
 const BEHIND_MS = 30_000;
 /** If a relay has not answered after this time and four round trips, the next one is asked as well. */
 const ASK_NEXT_MS = 400;
-/** Retry delay for a peer whose version lacks NAT traversal. After an upgrade, the peer connects by itself. */
-const EARLIER_VERSION_MS = 5 * 60_000;
 const RELAYS_ASKED_MAX = 16;
 /** The reasons for a failed meeting, the most informative first. */
-const OBSTACLES: readonly Obstacle[] = ["earlier-version", "not-carried", "unreachable", "no-relay"];
+const OBSTACLES: readonly Obstacle[] = ["not-carried", "unreachable", "no-relay"];
 
 export class NoWay extends Error {
   override readonly name = "NoWay";
@@ -43,15 +41,10 @@ export class Relays {
   readonly #failedAtMs = new Map<string, number>();
   /** By peer: the relay used last. Both hosts are known to reach it. */
   readonly #lastUsed = new Map<string, string>();
-  /** By peer: a relay's cached answer that the peer's version lacks NAT traversal. */
-  readonly #earlier = new Map<string, { noWay: NoWay; atMs: number }>();
-  /** Connections to hosts whose version cannot relay. An upgraded host reconnects, and so leaves this set. */
-  readonly #unable = new WeakSet<Connection>();
 
   constructor(deps: ReachDeps, options: ReachOptions) {
     this.#deps = deps;
     this.#options = options;
-    deps.network.onConnection(({ peer }) => this.#earlier.delete(peer));
   }
 
   /** Returns the connections to possible relays (members that this host can dial), best for `host` first. */
@@ -59,7 +52,7 @@ export class Relays {
     const { links, members, viewOf, clock } = this.#deps;
     const ranked = members().flatMap((relay) => {
       const connection = relay === host ? undefined : links.dialable(relay);
-      if (connection === undefined || this.#unable.has(connection)) return [];
+      if (connection === undefined) return [];
       const { status = "alive", rttMs = 0 } = viewOf(relay) ?? {};
       const hasFailed = clock.nowMs() - (this.#failedAtMs.get(relay) ?? -BEHIND_MS) < BEHIND_MS;
       const isUsed = host !== undefined && this.#lastUsed.get(host) === relay;
@@ -89,9 +82,7 @@ export class Relays {
     { lane, mayRelay = true, id }: Wish,
     tried: readonly Tried[],
   ): Promise<Appointment> {
-    const { nameOf, viewOf, clock } = this.#deps;
-    const earlier = this.#earlier.get(host);
-    if (earlier !== undefined && clock.nowMs() - earlier.atMs < EARLIER_VERSION_MS) throw earlier.noWay;
+    const { nameOf, viewOf } = this.#deps;
     const hasNoHole = tried.some(({ outcome }) => outcome === "no-hole");
     if (hasNoHole && !mayRelay) throw new NoWay("not-carried", "hole punching failed");
     const punches = !hasNoHole && this.mayPunch(host);
@@ -123,9 +114,7 @@ export class Relays {
       if (appointment !== undefined) return appointment;
     }
     return Promise.any(asked).catch(() => {
-      const noWay = summaryOf(failures);
-      if (noWay.obstacle === "earlier-version") this.#earlier.set(host, { noWay, atMs: clock.nowMs() });
-      throw noWay;
+      throw summaryOf(failures);
     });
   }
 
@@ -151,10 +140,6 @@ export class Relays {
     const answer = await askOver(connection, request, signal)
       .then((value) => Arranged.parse(value))
       .catch((error: unknown): Arranged => {
-        if (isEarlierVersion(error)) {
-          this.#unable.add(connection);
-          return { obstacle: "no-relay", reason: "it runs an earlier version" };
-        }
         this.#failedAtMs.set(relay, this.#deps.clock.nowMs());
         return { obstacle: "unreachable", reason: signal.aborted ? "no answer" : messageOf(error) };
       });

@@ -1,11 +1,10 @@
 /**
- * Requests that arrange a rendezvous ("meeting") at a relay (CLUSTER.md §17.4). They use a separate protocol, which
- * earlier versions lack. Unknown fields are ignored, so that later versions can add some.
+ * Requests that arrange a rendezvous ("meeting") at a relay (CLUSTER.md §17.4). Unknown fields are ignored, so that
+ * later versions can add some.
  */
 
 import { z } from "zod";
 import { MEETING_PROTOCOL } from "../../../protocol/limits.ts";
-import { NetworkError } from "../../transport/errors.ts";
 import type { Connection } from "../../transport/network.ts";
 import { askHost, IdText } from "../peers/request.ts";
 
@@ -49,10 +48,10 @@ export const Request = z.discriminatedUnion("ask", [
 export type Request = z.infer<typeof Request>;
 
 /**
- * Why two hosts cannot connect. `no-relay`: no member that both can dial will relay. `earlier-version`: the peer lacks
- * NAT traversal. `not-carried`: no hole was punched, and no relay forwards such data. `unreachable`: any other reason.
+ * Why two hosts cannot connect. `no-relay`: no member that both can dial will relay. `not-carried`: no hole was punched,
+ * and no relay forwards such data. `unreachable`: any other reason.
  */
-export const Obstacle = z.enum(["no-relay", "earlier-version", "not-carried", "unreachable"]);
+export const Obstacle = z.enum(["no-relay", "not-carried", "unreachable"]);
 export type Obstacle = z.infer<typeof Obstacle>;
 
 export const Arranged = z.union([
@@ -82,8 +81,4 @@ export type Terms = z.infer<typeof Terms>;
 export function askOver(connection: Connection, request: Request, signal: AbortSignal): Promise<unknown> {
   const to = { host: connection.peer, protocol: MEETING_PROTOCOL };
   return askHost({ connect: async () => connection }, to, request, signal);
-}
-
-export function isEarlierVersion(error: unknown): boolean {
-  return error instanceof NetworkError && error.code === "NETWORK_NO_PROTOCOL";
 }

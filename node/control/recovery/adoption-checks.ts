@@ -109,7 +109,7 @@ function describeOwn(own: Copy, newer: Copy): string {
 
 /** Warns that silent hosts may have newer replicas. `isChosen`: the operator chose an older state on purpose. */
 function unheardText(hosts: readonly string[], isChosen: boolean): string {
-  const kept = isChosen ? "" : "; from version 0.4.0 on, a host keeps a newer recovery point for a week";
+  const kept = isChosen ? "" : "; that host keeps a newer recovery point for a week";
   return `${hosts.join(", ")}: no answer; a replica there may be newer than the one here, and will be overwritten${kept}`;
 }
 

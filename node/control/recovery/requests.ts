@@ -48,10 +48,7 @@ const Testimonial = z.strictObject({
 const Question = z.discriminatedUnion("ask", [
   /** Asks the other host what its journal and its hypervisor say about the VM. */
   z.strictObject({ ask: z.literal("custody"), domain: IdText }),
-  /**
-   * Asks who owns each of these VMs according to the other host's journal. Hosts of earlier versions lack this RPC
-   * method.
-   */
+  /** Asks who owns each of these VMs according to the other host's journal. */
   z.strictObject({ ask: z.literal("claims"), domains: z.array(IdText).max(DOMAINS_AT_ONCE_MAX) }),
   /**
    * Tells the other host that it has to do the next step of a recovery. That host then runs `recover`, and asks this
@@ -142,7 +139,7 @@ export class RecoveryAsker {
     };
   }
 
-  /** Returns each VM's owner according to the host's journal. Rejects if the host runs an earlier version. */
+  /** Returns each VM's owner according to the host's journal. */
   async claims(
     host: string,
     domains: readonly string[],

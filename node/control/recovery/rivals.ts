@@ -202,7 +202,7 @@ export class Rivals {
   async #clearAt(host: string, records: readonly DomainRecord[]): Promise<string[]> {
     const ids = records.map(({ id }) => id);
     const signal = AbortSignal.timeout(this.#answerWithinMs);
-    // A host of an earlier version lacks this RPC method. It is then asked about each VM separately.
+    // A host that does not answer is asked about each VM separately.
     const claims = await this.#deps.asker.claims(host, ids, signal).catch(() => undefined);
     if (claims === undefined) return ids;
     return records.flatMap((record, index) => {
@@ -300,10 +300,7 @@ export class Rivals {
       try {
         const { claim } = (await asker.custody(host, domain, signal)).testimony;
         return claim && { host: claim.owner, generation: claim.generation };
-      } catch (error) {
-        // The other host listens, but does not offer this protocol: it runs an older version, which cannot prove a
-        // claim.
-        if ((error as { code?: string }).code === "NETWORK_NO_PROTOCOL") return undefined;
+      } catch {
         if (!signal.aborted) {
           await pause(Math.min(RETRY_MS, this.#answerWithinMs));
           continue;

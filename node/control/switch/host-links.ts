@@ -129,8 +129,6 @@ export class HostLinks implements NetworkLinks, LinkSide {
       socket.destroy();
       return undefined;
     } catch (error) {
-      // A host of an earlier version refuses the purpose by its name, so nothing is known against a link.
-      if (messageOf(error).includes(TRY_PURPOSE)) return undefined;
       return signal.aborted ? "the other host does not answer" : messageOf(error);
     }
   }

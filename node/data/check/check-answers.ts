@@ -9,7 +9,6 @@ import type { AcceptedBlocks } from "./accepted-blocks.ts";
 import type { CheckResults } from "./check-results.ts";
 import { rowsAfter } from "./check-rows.ts";
 import { type CheckRuns, FOLLOWED_MS } from "./check-runs.ts";
-import { resendProven } from "./conflicts.ts";
 import type { DoubtSharing } from "./doubt-sharing.ts";
 import type { HostCopiesDeps } from "./host-copies.ts";
 import { keptFileOf, nextConflict, readKept } from "./kept-blocks.ts";
@@ -18,7 +17,6 @@ import type { LiveDeps } from "./live-writes.ts";
 import { readBlocks } from "./matching-blocks.ts";
 import { openDoubts } from "./open-doubts.ts";
 import type { Answers, Params } from "./requests.ts";
-import { Slice } from "./slice.ts";
 import type { StoredCopy } from "./stored-copy.ts";
 
 export type AnswersDeps = HostCopiesDeps &
@@ -40,8 +38,6 @@ const NO_RECORD = "the VM's host has no record of this copy";
 
 export function checkAnswers(deps: Deps): Answers {
   const { metadata, domains, runs, results, clock, paths, doubts, sharing } = deps;
-  /** By VM and host: the copy's sums of the blocks that differed in its last slice. `resend` does not repeat them. */
-  const lastDiffering = new Map<string, Map<BlockIndex, number>>();
   return {
     holders: ({ domain }) => deps.control.holdersOf(domain),
     begin: async ({ domain }) => {
@@ -71,27 +67,9 @@ export function checkAnswers(deps: Deps): Answers {
     compare: async (params, host) => {
       const known = await owned(deps, params.domain);
       if (!(await hasCopy(deps, known, host))) return { reason: NO_RECORD, isPassing: false };
-      const answer = await domains.jobs.run(known, "check", async ({ signal }) =>
+      return domains.jobs.run(known, "check", async ({ signal }) =>
         compareWithLive(deps, { ...params, host, signal, record: await domains.mine(params.domain) }),
       );
-      const key = `${params.domain} ${host}`;
-      lastDiffering.delete(key);
-      if ("count" in answer && answer.differing.length > 0) {
-        const copy = Slice.decode(params.slice);
-        lastDiffering.set(key, new Map(answer.differing.map(({ block }) => [block, copy.sumOf(block)])));
-      }
-      return answer;
-    },
-    resend: async ({ domain, disk, blocks }, host) => {
-      const record = await owned(deps, domain);
-      if (!(await hasCopy(deps, record, host))) throw new Error(NO_RECORD);
-      const copySums = lastDiffering.get(`${domain} ${host}`);
-      const found = await resendProven(deps, record, disk, blocks);
-      await sharing.raise(
-        domain,
-        found.map((doubt) => ({ ...doubt, otherSum: copySums?.get(doubt.block) ?? doubt.otherSum })),
-      );
-      return {};
     },
     doubt: async ({ domain, doubts: found }, host) => {
       if (!(await hasCopy(deps, await owned(deps, domain), host))) throw new Error(NO_RECORD);
@@ -124,7 +102,6 @@ export function checkAnswers(deps: Deps): Answers {
       if (record === undefined || !hasAny) return {};
       if (!(await isOwner(deps, record, host, { generation }))) throw new Error(OTHER_OWNER);
       if (how === "accept") await results.drop(isLive);
-      // A host of version 0.5.0 does not tell the end of a doubt.
       const ended = stays ? undefined : keptFileOf(resolved ?? "");
       await doubts.remove(
         domain,

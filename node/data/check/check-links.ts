@@ -32,9 +32,6 @@ const DIAL_MS = 45_000;
 const REDIAL_MS = 10 * 60_000;
 const FAILURE_LENGTH_MAX = 1000;
 
-/** The other host runs an earlier version. */
-export class HasNoChecks extends LinkLost {}
-
 /** Registers the handler for other hosts' check requests. Call this before the network starts. */
 export async function answerChecks(network: Pick<Network, "handle">, answers: Answers): Promise<void> {
   const answer = async <Type extends RequestType>(
@@ -117,11 +114,7 @@ export class CheckLinks {
       this.#signal.throwIfAborted();
       // Retrying is safe: all requests are idempotent.
       if (known !== undefined) return this.#exchange(host, request);
-      const isOld = (cause as { code?: string }).code === "NETWORK_NO_PROTOCOL";
-      const name = await this.#deps.nameOf(host);
-      const error = isOld
-        ? new HasNoChecks(`${name} runs Sojourn 0.4.0 or earlier, which has no checks`)
-        : new LinkLost(`${name} does not answer`, { cause });
+      const error = new LinkLost(`${await this.#deps.nameOf(host)} does not answer`, { cause });
       this.#lost.set(host, { error, atMs: performance.now() });
       throw error;
     }

@@ -11,7 +11,7 @@ import { refuseUnlessOff } from "../domains/copies/purge.ts";
 import { withFormats } from "../domains/disks/qcow2-vbds.ts";
 import { isUnwritten, showsWrite } from "../domains/disks/vbd-identity.ts";
 import { LinkLost } from "../transfer/connection.ts";
-import { type CheckLinks, HasNoChecks } from "./check-links.ts";
+import type { CheckLinks } from "./check-links.ts";
 import { blocksIn, type KeepingDeps, type KeptBlock, keptFileOf } from "./kept-blocks.ts";
 import { type LiveDeps, LiveWrites } from "./live-writes.ts";
 import { sumsIn } from "./matching-blocks.ts";
@@ -45,36 +45,6 @@ export function countAsWritten(
     const vbd = present.vbds.findIndex(({ name }) => name === disk);
     if (vbd >= 0) await new LiveWrites(deps, present, vbd).add(blocks);
   });
-}
-
-/**
- * Answers a replica of version 0.5.0, which wants the live bytes of all blocks in which it differs. Only proven blocks
- * count as written, because every other copy and backup would get them too. Returns the doubts about the rest.
- */
-export async function resendProven(
-  deps: LiveDeps,
-  record: DomainRecord,
-  disk: string,
-  asked: readonly BlockIndex[],
-): Promise<Doubt[]> {
-  const files = await deps.domains.vbds.filesOf(record);
-  const vbd = files.findIndex(({ name }) => name === disk);
-  const file = files[vbd];
-  if (file === undefined) return [];
-  const blocks = [...(await sumsIn(file, asked))].map(([block, sum]) => ({ block, sum }));
-  const own = await new LiveWrites(deps, record, vbd).ownSums(blocks);
-  const proven = blocks.filter((_, index) => own[index]!.isProven).map(({ block }) => block);
-  if (proven.length > 0) await countAsWritten(deps, record, disk, proven);
-  return blocks
-    .filter((_, index) => !own[index]!.isProven)
-    .map(({ block, sum }) => ({
-      disk,
-      block,
-      liveSum: sum,
-      otherSum: SUM_UNKNOWN,
-      kind: "conflict",
-      isUnproven: true,
-    }));
 }
 
 /** May be repeated after a failure. Throws DOMAIN_STATE, VBD_BUSY, CONFLICT_STAYS. */
@@ -148,7 +118,7 @@ async function resolveEach(
         .catch(async (error: Error) => {
           if (!(error instanceof LinkLost))
             throw await stays(error.message, "remove the cause, and type the command again");
-          if (!(error instanceof HasNoChecks)) result.unheard.push(await deps.nameOf(host));
+          result.unheard.push(await deps.nameOf(host));
           return undefined;
         });
       if (answer?.next === undefined) break;

@@ -14,7 +14,7 @@ import type { ControlSide } from "../../ipc/control-side.ts";
 import type { DataDeps } from "../deps.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
 import { wait } from "../transfer/stall-watch.ts";
-import { type CheckLinks, HasNoChecks } from "./check-links.ts";
+import type { CheckLinks } from "./check-links.ts";
 import { type Doubts, joined } from "./doubts.ts";
 import { domainsWithKeptBlocks, doubtsOfKept } from "./kept-blocks.ts";
 import { openDoubts } from "./open-doubts.ts";
@@ -174,10 +174,7 @@ export class DoubtSharing {
     return this.#ask(domain, host, async (links, contact) => {
       for (let list = doubts.of(domain); !isDeepStrictEqual(contact.told, list); list = doubts.of(domain)) {
         const generation = (await metadata.domains.get(domain))?.generation;
-        await links.ask(host, "doubts", { domain, generation, doubts: list }).catch((error: unknown) => {
-          // An earlier version has no list that would have to be emptied.
-          if (!(error instanceof HasNoChecks) || list.length > 0) throw error;
-        });
+        await links.ask(host, "doubts", { domain, generation, doubts: list });
         contact.told = list;
       }
     });

@@ -7,7 +7,7 @@ import { CheckProgress, CopyCheck, Finding } from "../../contract/schemas/checks
 import { REGION_BLOCKS, SLICE_BLOCKS_MAX, SLICE_REGIONS_MAX } from "./slice.ts";
 
 export const CHECK_PROTOCOL = "/sojourn/check/1.0.0";
-/** Carries `doubt` and `doubts`. Version 0.5.0 lacks it, and would end a check's channel for an unknown request. */
+/** Carries `doubt` and `doubts`. */
 export const DOUBTS_PROTOCOL = "/sojourn/doubts/1.0.0";
 
 /** A frame has the contents of at most this many blocks. */
@@ -42,8 +42,8 @@ const LiveBlock = z.object({
   sum: Sum,
   /** The block cannot be read, or the live disk's own stored sum agrees with the copy. */
   isLiveDamaged: z.boolean(),
-  /** The block matches the sum that it got on arrival. Version 0.5.0 does not say. */
-  isProven: z.boolean().optional(),
+  /** The block matches the sum that it got on arrival. */
+  isProven: z.boolean(),
 });
 export type LiveBlock = z.infer<typeof LiveBlock>;
 
@@ -69,7 +69,7 @@ const Doubts = z.array(Doubt).max(DOUBTS_MAX).readonly();
 const ToldCheck = z.object({ ...CopyCheck.shape, findings: z.array(z.object(Finding.shape)).readonly() });
 
 export const REQUESTS = {
-  /** Asks the VM's host which hosts have copies, and which get recovery points. Version 0.5.0 omits the latter. */
+  /** Asks the VM's host which hosts have copies, and which get recovery points. */
   holders: { params: z.object({ domain }), answer: z.object({ hosts: Hosts, scheduled: Hosts.optional() }) },
   /** Begins a check of the VM's copies on the asked host, or joins one that another caller waits for. */
   begin: { params: z.object({ domain }), answer: z.object({ run: z.uuid().optional() }) },
@@ -108,11 +108,6 @@ export const REQUESTS = {
   doubt: { params: z.object({ domain, doubts: Doubts }), answer: Nothing },
   /** The VM's host tells all open doubts. */
   doubts: { params: z.object({ domain, generation, doubts: Doubts }), answer: Nothing },
-  /** Version 0.5.0 asks the VM's host to send it these blocks, in which its copy differs. */
-  resend: {
-    params: z.object({ domain, disk, blocks: z.array(Block).max(NAMED_BLOCKS_MAX) }),
-    answer: Nothing,
-  },
   /** Asks for the contents of blocks that have these sums. */
   blocks: {
     params: z.object({ domain, generation, disk, wanted: z.array(z.tuple([Block, Sum])).max(CONTENTS_MAX) }),

@@ -226,7 +226,7 @@ export class SliceCheck {
 
   #doubtOf({ block, sum, isProven }: LiveBlock, otherSum: number, kind: ConflictKind): Doubt {
     const { name: disk } = this.#disk;
-    return { disk, block, liveSum: sum, otherSum, kind, ...(isProven === false && { isUnproven: true }) };
+    return { disk, block, liveSum: sum, otherSum, kind, ...(!isProven && { isUnproven: true }) };
   }
 
   /** Gives the blocks the bytes that the live disk had at the comparison. Returns those that have got them. */

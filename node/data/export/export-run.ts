@@ -146,7 +146,7 @@ export class ExportRun {
     const answered = (): void => {
       this.#progressAtMs = clock.nowMs() + PROGRESS_EVERY_MS;
     };
-    // An error counts as an answer too: commands of earlier versions do not know `progress`.
+    // An error counts as an answer too: the next write to the file reports it.
     this.#file.progress(leftBytes).then(answered, answered);
   }
 

@@ -13,7 +13,7 @@ import {
 import { BLOCK_SIZE_BYTES, type BlockRun, blockCountOf } from "../../../protocol/units.ts";
 import { digestOf } from "../../../storage/blocks/digests.ts";
 
-/** Only a file with layers gets version 2, so that hosts of earlier versions go on reading all others. */
+/** Only a file with layers has version 2. */
 export const FORMAT_VERSIONS = { plain: 1, withLayers: 2 } as const;
 export const RECORD_MARK = Buffer.from("SJRC");
 /** Size of the prefix of each record: `RECORD_MARK`, and the length of the record's sealed head. */

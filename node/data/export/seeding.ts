@@ -3,14 +3,13 @@
 import { addAbortListener } from "node:events";
 import { toType } from "../../../protocol/command-text.ts";
 import { messageOf } from "../../../protocol/errors.ts";
-import { diskLayersOf, layerName, withoutFileLayers } from "../../../protocol/layers.ts";
+import { layerName } from "../../../protocol/layers.ts";
 import { qcow2Names } from "../../../protocol/qcow2-names.ts";
 import { presentPoint } from "../../../storage/metadata/point-repository.ts";
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
 import type { Exported, Imported } from "../../contract/api.ts";
 import { NodeError } from "../../errors/errors.ts";
 import { isOff } from "../../hypervisors/hypervisor.ts";
-import { traitsOf } from "../../hypervisors/kinds.ts";
 import type { SeedingSide } from "../../ipc/seeding-side.ts";
 import type { DataDeps } from "../deps.ts";
 import { changeOf } from "../domains/disks/vbd-identity.ts";
@@ -85,12 +84,7 @@ export class Seeding implements SeedingSide {
   ): Promise<Exported> {
     const { domains, metadata, freezer, self, hostName } = this.#deps;
     const { domain, isRunning } = await domains.promptly(known, async () => {
-      const surveyed = await domains.surveyToSave(await domains.fit(await domains.mine(known.id)));
-      // Without base images the file stays readable for earlier versions. The importing host then needs its own CDs.
-      const needsLayers =
-        diskLayersOf(surveyed).length > 0 ||
-        traitsOf(surveyed.hypervisor).hasReadOnlyDisks?.(surveyed.config);
-      const domain = needsLayers ? surveyed : withoutFileLayers(surveyed);
+      const domain = await domains.surveyToSave(await domains.fit(await domains.mine(known.id)));
       await domains.closeLeft(domain);
       return {
         domain,

@@ -190,8 +190,6 @@ export class Forecasts {
       await this.put({ kind: "link", id: host, to: host, atMs, sent: await measure(host) });
       return undefined;
     } catch (error) {
-      const isOlder = (error as { code?: unknown }).code === "NETWORK_NO_PROTOCOL";
-      if (isOlder) return "it runs an earlier version, which cannot measure its link";
       return `its link could not be measured: ${messageOf(error)}`;
     }
   }

@@ -29,10 +29,7 @@ export function answerMeasurements(network: Pick<Network, "handle">): Promise<vo
   });
 }
 
-/**
- * Measures the link to the host at `address`. Rejects with NETWORK_NO_PROTOCOL if the host has an earlier version,
- * and for the same reasons as `Network.dial`.
- */
+/** Measures the link to the host at `address`. Rejects for the same reasons as `Network.dial`. */
 export async function measureLink(
   { network, clock }: { network: Pick<Network, "dial">; clock: Clock },
   address: string,

@@ -49,11 +49,9 @@ export type LayerRequest = {
   onProgress?(progress: LayerProgress): void;
 };
 
-/** `too-old`: the host runs a version without layers. `refused`: `code` is the host's error code. */
+/** `refused`: `code` is the host's error code. */
 export type LayerOutcome =
-  | { kind: "there"; sentBytes: number }
-  | { kind: "too-old" }
-  | { kind: "refused"; code: string; reason: string };
+  { kind: "there"; sentBytes: number } | { kind: "refused"; code: string; reason: string };
 
 /**
  * Resolves when the host has the VM's layers, checked and on disk, where the VM needs them there. Makes no connection for
@@ -126,9 +124,6 @@ class LayerSending {
       });
       this.#hasConnected = true;
       return await untilAborted(this.#talk(channel, bulk, signal), signal);
-    } catch (error) {
-      if ((error as { code?: string }).code === "NETWORK_NO_PROTOCOL") return { kind: "too-old" };
-      throw error;
     } finally {
       await bulk.close();
     }

@@ -45,7 +45,7 @@ type Departure = Pick<Request, "domain" | "generation"> & {
   limiter: RateLimiter;
 };
 
-/** Fetches missing checksums. Never rejects: on failure, as with an older peer, a later check computes them. */
+/** Fetches missing checksums. Never rejects: on failure, a later check computes them. */
 export function borrowSums(
   deps: BorrowingDeps,
   { destination, vbds, limiter, ...ended }: Departure,

@@ -32,19 +32,11 @@ export type QueueDeps = {
   begin(place: MigrationPlace): Promise<void>;
 };
 
-/**
- * Delay before a destination that had no room is asked again. If a migration to that host ends earlier, it is asked
- * at once.
- */
-const ASK_AGAIN_MS = 5_000;
-
 export class MigrationQueue {
   readonly #deps: QueueDeps;
   /** The waiting migrations, in the order in which they will begin. */
   #waiting: readonly MigrationPlace[] = [];
   readonly #beginning = new Set<MigrationPlace>();
-  /** Destinations that had no room, each with the timer after which it is asked again. */
-  readonly #full = new Map<string, NodeJS.Timeout>();
   #lastOrder = 0;
   #isStopped = false;
 
@@ -161,26 +153,6 @@ export class MigrationQueue {
     return place.record.migration;
   }
 
-  /** Queues a migration again whose destination had no room. It keeps its place. */
-  async again(place: MigrationPlace): Promise<void> {
-    if (this.#isStopped) return this.#end(place);
-    const { destination } = place.record;
-    clearTimeout(this.#full.get(destination));
-    const timer = setTimeout(() => this.ended(destination), ASK_AGAIN_MS);
-    this.#full.set(destination, timer);
-    // A new id: the destination may still remember the refused migration.
-    place.record = { ...place.record, migration: randomUUID() };
-    this.#arrange([...this.#waiting, place]);
-    await this.#store(place);
-  }
-
-  /** Call this when a migration to `destination` has ended: that host may have room now. */
-  ended(destination: string): void {
-    clearTimeout(this.#full.get(destination));
-    this.#full.delete(destination);
-    this.look();
-  }
-
   /**
    * Begins every migration that may begin now. Call it whenever a migration ends, or starts or stops waiting for its
    * destination.
@@ -194,9 +166,7 @@ export class MigrationQueue {
       const silent = new Set(
         begun.filter(({ isResting }) => isResting).map(({ destination }) => destination),
       );
-      const next = this.#waiting.find(({ isHeld, record: { destination } }) => {
-        return !isHeld && !silent.has(destination) && !this.#full.has(destination);
-      });
+      const next = this.#waiting.find(({ isHeld, record }) => !isHeld && !silent.has(record.destination));
       if (next === undefined) return;
       this.#beginning.add(next);
       this.#arrange(this.#waiting.filter((place) => place !== next));
@@ -210,7 +180,6 @@ export class MigrationQueue {
    */
   stop(): void {
     this.#isStopped = true;
-    for (const timer of this.#full.values()) clearTimeout(timer);
     for (const place of this.#waiting) this.#end(place);
   }
 

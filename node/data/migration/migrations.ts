@@ -5,7 +5,7 @@
  */
 
 import { messageOf, toError } from "../../../protocol/errors.ts";
-import { layersOf, withoutFileLayers } from "../../../protocol/layers.ts";
+import { layersOf } from "../../../protocol/layers.ts";
 import { MEMORY_PROTOCOL, MIGRATION_PROTOCOL } from "../../../protocol/limits.ts";
 import * as source from "../../../protocol/source.ts";
 import type { JournalEntry } from "../../../storage/metadata/journal-records.ts";
@@ -29,7 +29,7 @@ import { MigrationQueue } from "./migration-queue.ts";
 import { Restarting, type RestartingDeps } from "./restarting.ts";
 import { LayersFirst, type LayersFirstDeps } from "./source/layers-first.ts";
 import { movable } from "./source/movable-domain.ts";
-import { checkStayed, hadNoRoom, reportOf } from "./source/outcome.ts";
+import { checkStayed, reportOf } from "./source/outcome.ts";
 import { type OutgoingDeps, outgoingContext, type SharedTurns } from "./source/outgoing-deps.ts";
 import { OutgoingMigration } from "./source/outgoing-migration.ts";
 import { PointFirst, type PointFirstDeps } from "./source/point-first.ts";
@@ -294,12 +294,11 @@ export class Migrations {
   }
 
   #left(outgoing: OutgoingMigration): void {
-    const { domain, destination } = outgoing.context;
+    const { domain } = outgoing.context;
     this.#leaving.delete(outgoing);
     this.#turns.memory.leave(outgoing);
     if (this.#outgoing.get(domain.id) === outgoing) this.#outgoing.delete(domain.id);
-    if (outgoing.state.phase === "completed") this.#queue.ended(destination);
-    else this.#queue.look();
+    this.#queue.look();
   }
 
   /** As `movable`, for a VM that this host must own. Also throws MIGRATION_BUSY, DOMAIN_ELSEWHERE. */
@@ -384,8 +383,7 @@ export class Migrations {
     const stopListening = outgoing.onProgress(() => place.tell());
     void outgoing.settled.then((outcome) => {
       stopListening();
-      if (hadNoRoom(outcome)) void this.#queue.again(place);
-      else if (outcome.kind === "too-busy" && outcome.busy.restarts)
+      if (outcome.kind === "too-busy" && outcome.busy.restarts)
         place.settle(() => this.#restarting.run(place, outgoing, outcome.reason));
       else place.settle(() => reportOf(outcome, outgoing.names));
     });
@@ -423,7 +421,7 @@ export class Migrations {
     if ((await metadata.domains.get(domain.id))?.state !== domain.state)
       await metadata.journal.commit({ domain });
     const replicas = await metadata.replicas.list(domain.id);
-    const context = outgoingContext(layers?.isTooOld ? withoutFileLayers(domain) : domain, {
+    const context = outgoingContext(domain, {
       migration,
       destination,
       dataBytes: await dataBytesOf(await domains.vbds.filesOf(domain)),

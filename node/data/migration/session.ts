@@ -60,7 +60,6 @@ export class Session<M extends Message> {
   readonly #outbox: Outbox;
   readonly #listener: SessionListener<M>;
   readonly #pack: PackFrame | undefined;
-  readonly #hasSparseSums: () => boolean;
   readonly #packing = new PackingStream();
   readonly #unpacking = new UnpackingStream();
   /** Messages may be built at the same time, but are packed in the order in which they are sent. */
@@ -77,7 +76,6 @@ export class Session<M extends Message> {
       limiter,
       aheadMax,
       pack,
-      hasSparseSums = () => false,
     }: {
       decoder: Decoder<M>;
       vbdSizesBytes?: readonly number[];
@@ -86,15 +84,12 @@ export class Session<M extends Message> {
       aheadMax?: () => number;
       /** Transforms each frame that `sendLater` sends, for example by compressing it. */
       pack?: PackFrame;
-      /** Whether the peer has the ability `sparse-sums`. */
-      hasSparseSums?: () => boolean;
     },
   ) {
     this.channel = channel;
     this.#listener = listener;
     this.#decoder = decoder;
     this.#pack = pack;
-    this.#hasSparseSums = hasSparseSums;
     if (vbdSizesBytes !== undefined) this.#decoder.setVbds(vbdSizesBytes);
     this.#outbox = new Outbox(channel, {
       limiter,
@@ -159,8 +154,7 @@ export class Session<M extends Message> {
     ): Promise<readonly Frame[]> => {
       const message = await making;
       const readMs = performance.now() - begunAtMs;
-      const isSparse = this.#hasSparseSums();
-      const frames = message === undefined ? [] : codec.encode(message, { isSparse });
+      const frames = message === undefined ? [] : codec.encode(message, { isSparse: true });
       const pack = this.#pack;
       // An urgent message overtakes another one that may be packed already, so it cannot be a part of the stream.
       const stream = precedence === "urgent" ? undefined : this.#packing;

@@ -69,7 +69,7 @@ export class IncomingPoints {
     this.#jobs.endPins = (domain, reason) => this.#deps.kept.endPins(domain, reason);
   }
 
-  /** Call this before the network starts. Without this handler, other hosts take this one for an earlier version. */
+  /** Call this before the network starts. */
   async serve(network: Pick<Network, "handle">): Promise<void> {
     await network.handle(POINTS_PROTOCOL, (channel, connection) => {
       const lost = new AbortController();
@@ -330,6 +330,7 @@ export class IncomingPoints {
       const accepted = await reception.open().catch((error: unknown) => refuse(channel, error));
       if (accepted === undefined) return;
       decoder.setVbds(domain.vbds.map(({ sizeBytes }) => sizeBytes));
+      // A sender of 0.6.0 still needs to be told of all but `zstd`, although every host has them.
       await say(channel, {
         type: "abilities",
         names: ["kept-points", "holes", "sparse-regions", ...(HAS_ZSTD ? ["zstd"] : [])],

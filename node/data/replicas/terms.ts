@@ -22,9 +22,6 @@ export type MoveDeps = TermsDeps &
     isMember?(host: string): Promise<boolean>;
   };
 
-/** A migration that has not happened yet. `knowsChoices`: false for a destination of version 0.4.0 or earlier. */
-export type PlannedMove = { to: string; knowsChoices: boolean };
-
 /** The schedules that a VM's owner has sent. */
 export type Told = { domain: string; owner: string; generation: number; schedules: readonly Schedule[] };
 
@@ -95,11 +92,11 @@ function gistOf({ owner, generation, schedules }: Told): string {
 export async function changesOfMove(
   deps: MoveDeps,
   record: DomainRecord,
-  { to, knowsChoices }: PlannedMove,
+  to: string,
 ): Promise<ScheduleChange[]> {
   const { self, hostName, nameOf } = deps;
   const schedules = await schedulesOf(deps, record.id);
-  const choices = knowsChoices ? choicesOf(deps, record) : [];
+  const choices = choicesOf(deps, record);
   const { changes } = termsAfter(
     { schedules, choices },
     { from: self, to, gone: await goneOf(deps, choices) },

@@ -143,11 +143,11 @@ export class OutgoingPoint {
   }
 
   /**
-   * Asks whether the other host would keep a replica, which makes that host create the replica's files. Returns the
-   * host's abilities. Throws as `send` does.
+   * Asks whether the other host would keep a replica, which makes that host create the replica's files. Throws as `send`
+   * does.
    */
-  greet(): Promise<readonly string[]> {
-    return this.#connected(async ({ abilities }) => abilities);
+  greet(): Promise<void> {
+    return this.#connected(async () => undefined);
   }
 
   /**
@@ -333,7 +333,7 @@ export class OutgoingPoint {
     return {
       piecesAtOnce: SHIPMENTS_MAX,
       blocksMax: () => Math.max(tally ? MIGRATION_BLOCKS_MIN : 1, limiter.pieceBytesMax / BLOCK_SIZE_BYTES),
-      ...(talk.abilities.includes("holes") && { holeBlocksMax: HOLE_BLOCKS_MAX }),
+      holeBlocksMax: HOLE_BLOCKS_MAX,
       beforeRead: () => {
         this.#ended.signal.throwIfAborted();
         meter.fromMs = Math.min(meter.fromMs, clock.nowMs());

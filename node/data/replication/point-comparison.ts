@@ -62,10 +62,10 @@ export async function compareDisk(deps: ComparisonDeps, disk: ComparedDisk): Pro
 
 /** Yields a request for regions where whole regions are unsure, and one for blocks in each other region. */
 async function* firstRequests(
-  { talk, limiter, signal }: ComparisonDeps,
+  { limiter, signal }: ComparisonDeps,
   { store, unsure }: ComparedDisk,
 ): AsyncGenerator<HashRequest, undefined> {
-  const level = talk.abilities.includes("sparse-regions") ? "sparse-region" : "region";
+  const level = "sparse-region";
   const { blockCount } = unsure;
   for (let block = unsure.next(); block !== undefined; ) {
     signal.throwIfAborted();

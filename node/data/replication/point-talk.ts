@@ -30,8 +30,6 @@ export type TalkOptions = {
 };
 
 export class PointTalk {
-  /** The optional features that the other host announced before its `accept`. */
-  abilities: readonly string[] = [];
   ownBlocks: Answer<"own-blocks"> | undefined;
   readonly #channel: Channel;
   readonly #options: TalkOptions;
@@ -112,7 +110,6 @@ export class PointTalk {
 
   #received(message: PointKeeperMessage): void {
     if (message.type === "abilities") {
-      this.abilities = message.names;
       this.#options.peerHas(message.names);
       return;
     }

@@ -52,7 +52,6 @@ export async function differencesOf(request: DifferencesRequest, facts: Facts): 
   const sinceHeld = held && (await request.since?.(held.since, written));
   const ofDisk = async (copy: CopyAtDestination, vbd: VbdIndex): Promise<DiskDifference> => {
     const store = stores[vbd]!;
-    // Ignore the other host's own blocks if its file is gone: hosts of earlier versions report them even then.
     if (copy.kind === "none") return { lacking: await allocatedBlocks(store, signal) };
     const later = sinceHeld && fits(sinceHeld, domain) ? sinceHeld[vbd] : undefined;
     if (later !== undefined && !isSuspicious(later)) {

@@ -23,14 +23,7 @@ import type { HostDomains } from "../domains/host-domains.ts";
 import { JOBS, type JobKind } from "../domains/job-table.ts";
 import type { SaveWarning } from "../domains/save-warnings.ts";
 import { changeChoices, choicesOf } from "../replicas/choices.ts";
-import {
-  changesOfMove,
-  changeTerms,
-  type MoveDeps,
-  type PlannedMove,
-  schedulesOf,
-  takeOverTerms,
-} from "../replicas/terms.ts";
+import { changesOfMove, changeTerms, type MoveDeps, schedulesOf, takeOverTerms } from "../replicas/terms.ts";
 import { RateLimiter } from "../transfer/rate-limiter.ts";
 import { asLastAccepted, noteAccepted } from "./accepted-settings.ts";
 import { greet, tellSchedules } from "./keeper-requests.ts";
@@ -157,7 +150,6 @@ export class Replication {
       await domains.jobs.run({ id, host }, "protect", async () =>
         greet(this.#deps, await this.#described(id), {
           host,
-          keep,
           name,
           firstAnswers: this.#sources.firstAnswers(id),
         }),
@@ -333,9 +325,9 @@ export class Replication {
       if (point !== undefined) void tellSchedules(this.#deps, host, told);
   }
 
-  async changesOfMove(record: DomainRecord, move: PlannedMove): Promise<ScheduleChange[]> {
+  async changesOfMove(record: DomainRecord, to: string): Promise<ScheduleChange[]> {
     await this.#takeOver(record);
-    return changesOfMove(this.#deps, record, move);
+    return changesOfMove(this.#deps, record, to);
   }
 
   /** A VM may move on at once, before this host has taken its schedules over. */

@@ -115,8 +115,6 @@ export function problemOf(
     return `${host} says: ${wordsOf(host, error.message)}; a smaller --keep frees space there at once`;
   if (error instanceof PointRefused) return `${host} says: ${wordsOf(host, error.message)}`;
   const { code } = error as { code?: string };
-  if (code === "NETWORK_NO_PROTOCOL")
-    return `${host} runs an earlier version of Sojourn, which has no replication`;
   if (code === "HOST_UNKNOWN")
     return `${host} was revoked, or has left the cluster; ${toType`sojourn protect ${domain} --off ${host}`} ends this`;
   return messageOf(error);

@@ -55,8 +55,6 @@ type Request = z.infer<typeof Request>;
 
 const Pieces = z.array(Index).max(WINDOW_PIECES);
 const ResultLength = Index.max(2 * PIECE_BYTES);
-/** An earlier version lacks `compresses`. It ignores `compress` and `bytesPerSecond`. */
-const Opened = z.object({ compresses: z.boolean().default(false) });
 
 const [DONE, FAILED, FOLLOWS] = [0, 1, 2];
 const DIAL_MS = 45_000;
@@ -126,7 +124,6 @@ export function servePoints(deps: ServingDeps): Promise<void> {
       // This is only an upper bound: the restoring host alone knows how much of the disks it needs.
       let disksBytes = 0;
       const channel = bulk.sending(stream, { limiter, leftBytes: () => disksBytes });
-      let compresses = false;
       let source: RestoreSource | undefined;
       const answer = async (request: Request): Promise<Uint8Array> => {
         if (source !== undefined) return answerFrom(source, request);
@@ -135,21 +132,21 @@ export function servePoints(deps: ServingDeps): Promise<void> {
         if (!(await isOwner(deps, channel.peer, request)))
           throw new Error("that host has no replica of the VM that this host may read");
         source = await openPoint(deps, request, later);
-        compresses = request.compress === true;
         const state = await source.describe();
         disksBytes = state.vbds.reduce((sum, { sizeBytes }) => sum + sizeBytes, 0);
         // Send only the backing files of the settings. The VM's host needs no more, and all settings may not fit into a
         // frame.
         const layers = state.vbds.flatMap(({ name }) => diskLayersOf(state.settings, name).slice(0, 1));
         const config = JSON.stringify({ layers });
-        return jsonOf({ ...state, settings: { ...state.settings, config }, compresses });
+        // A restoring host of 0.6.0 limits the rate here only if it is told `compresses`.
+        return jsonOf({ ...state, settings: { ...state.settings, config }, compresses: true });
       };
       try {
         for await (const frame of framesOf(channel)) {
           const request = Request.parse(parsed(frame));
           const result = await answer(request).catch(messageOf);
           if (typeof result === "string") await channel.send([Uint8Array.of(FAILED), Buffer.from(result)]);
-          else if (request.type === "read" && compresses) {
+          else if (request.type === "read") {
             const { bytesPerSecond = Infinity } = request;
             limiter.change([{ bytesPerSecond }]);
             await channel.send([Uint8Array.of(FOLLOWS), jsonOf(result.length)]);
@@ -188,10 +185,7 @@ type RemotePoint = Wanted & {
   generation?: number | undefined;
 };
 
-/**
- * Opens a point on another host. Its settings have only the backing file of each disk, and are empty if that host has
- * version 0.4.0. Rejects with NETWORK_NO_PROTOCOL for an older version.
- */
+/** Opens a point on another host. Its settings have only the backing file of each disk. */
 export async function openRemotePoint(
   deps: BulkDeps,
   { address, hostName, limiter, ...wanted }: RemotePoint,
@@ -212,9 +206,8 @@ export async function openRemotePoint(
     ]);
     return result;
   };
-  const opened = parsed(await ask({ type: "open", ...wanted, compress: true }));
-  const [state, { compresses }] = [DescribedState.parse(opened), Opened.parse(opened)];
-  const limited = new Turns();
+  // A host of 0.6.0 compresses, and limits its rate, only if it is asked to `compress`.
+  const state = DescribedState.parse(parsed(await ask({ type: "open", ...wanted, compress: true })));
   return {
     describe: async () => state,
     pieces: async (vbd, first) => Pieces.parse(parsed(await ask({ type: "pieces", vbd, first }))),
@@ -226,14 +219,7 @@ export async function openRemotePoint(
         piece,
         digests: known && Buffer.from(known).toString("base64"),
       } as const;
-      if (bytesPerSecond === Infinity) return ask(request);
-      if (compresses) return ask({ ...request, bytesPerSecond });
-      // An earlier version sends at full speed. So ask for one piece at a time, and wait after each.
-      return limited.run(async () => {
-        const result = await ask(request);
-        await limiter.take(result.length);
-        return result;
-      });
+      return ask(bytesPerSecond === Infinity ? request : { ...request, bytesPerSecond });
     },
     confirm: async () => void (await ask({ type: "confirm" })),
   };

@@ -369,10 +369,8 @@ function refuseOtherDisks(record: DomainRecord, state: RestoredState, remedy?: s
   );
   const theirs = state.vbds.map(({ name, format }) => `${name}.${format}`);
   const hasSameNames = ours.toSorted().join() === theirs.toSorted().join();
-  // A host of version 0.4.0 does not tell a point's backing files. It drops its points when those change.
   const rebased = record.vbds.find(
-    ({ name }) =>
-      state.settings.config !== "" && baseNameOf(record, name) !== baseNameOf(state.settings, name),
+    ({ name }) => baseNameOf(record, name) !== baseNameOf(state.settings, name),
   );
   if (hasSameNames && rebased === undefined) return;
   const backUp = toType`sojourn backup ${record.name} --point ${state.point} --to FOLDER`;

@@ -121,12 +121,7 @@ export class Restores implements RestoreSide {
         { ...wanted, point, generation, hostName, limiter, address: await addressOf(host) },
         closeLater,
       );
-    return reconnecting({ open, point: wanted.point, hostName }, later).catch((error: unknown) => {
-      if ((error as { code?: string }).code !== "NETWORK_NO_PROTOCOL") throw error;
-      throw new Error(
-        `${hostName} runs an earlier version; back the point up there, and restore from that folder`,
-      );
-    });
+    return reconnecting({ open, point: wanted.point, hostName }, later);
   }
 
   plan(id: string, target: RestoreTarget): Promise<RestorePlan> {

@@ -141,8 +141,7 @@ async function closedAsPlanned(
 
 async function refuseUnlessEnded({ domains }: SwitchDeps, { id, hypervisor }: DomainRecord): Promise<void> {
   const status = await domains.hypervisor(hypervisor).status(id);
-  if (!hasEnded(status) || status.isRebooting)
-    throw new Error("the VM is not off, or its hypervisor cannot confirm that");
+  if (!hasEnded(status)) throw new Error("the VM is not off, or its hypervisor cannot confirm that");
 }
 
 /** Returns a restored disk's record. An existing disk keeps its size: `HostDomains.fit` detects growth later. */

@@ -1,6 +1,6 @@
 /** Migrates this host's VMs, and tells other hosts whether their VMs could run here. The control process calls it. */
 
-import { layersOf, maskedHash } from "../../../protocol/layers.ts";
+import { maskedHash } from "../../../protocol/layers.ts";
 import { isOffState, unpacked } from "../../../protocol/travelling-state.ts";
 import type { BandwidthRule, HopReport, MigrateOptions, MigrationSummary } from "../../contract/api.ts";
 import { NodeError } from "../../errors/errors.ts";
@@ -106,10 +106,9 @@ export class MigrationService implements MigrationSide {
       const request = { ...candidate, domain, isOff: isOffState(state), hypervisor };
       await this.#deps.points.refuseToLose(domain);
       const { copies, need } = await examineCopies(this.#deps, request);
-      // Answer with the same hash form as the request: earlier versions send full hashes, not masked ones.
-      const told = new Set(layersOf(asked).map(({ sha256 }) => sha256));
-      const lacked = await this.#deps.domains.layers.lackedBy(domain);
-      const layers = lacked.map(({ sha256 }) => (told.has(sha256) ? sha256 : maskedHash(sha256)));
+      const layers = (await this.#deps.domains.layers.lackedBy(domain)).map(({ sha256 }) =>
+        maskedHash(sha256),
+      );
       const room = await this.#deps.room.needsOf(need, hypervisor);
       return { copies, room, ...(layers.length > 0 && { layers }) };
     } catch (error) {

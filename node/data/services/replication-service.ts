@@ -6,7 +6,6 @@ import type { HeldPoints } from "../../ipc/held-points.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
 import type { Forecasts } from "../forecast/forecasts.ts";
 import type { IncomingPoints } from "../replicas/incoming-points.ts";
-import type { PlannedMove } from "../replicas/terms.ts";
 import type { CopyAhead, Replication } from "../replication/replication.ts";
 
 export type ReplicationServiceDeps = {
@@ -51,8 +50,8 @@ export class ReplicationService implements ReplicationSide {
     return this.#deps.replication.changed(id);
   }
 
-  async changesOfMove(query: string, move: PlannedMove): Promise<ScheduleChange[]> {
-    return this.#deps.replication.changesOfMove(await this.#deps.domains.mine(query), move);
+  async changesOfMove(query: string, to: string): Promise<ScheduleChange[]> {
+    return this.#deps.replication.changesOfMove(await this.#deps.domains.mine(query), to);
   }
 
   async copyAhead(query: string, to: { host: string; name: string }): Promise<void> {

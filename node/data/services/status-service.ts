@@ -73,12 +73,10 @@ export class StatusService implements StatusSide {
     const { status, hangingDisks } = await this.#statusOf(record, options.files);
     const answers = hangingDisks.length === 0;
     const fullDisks = answers ? await fullDisksOf(record, { domains, status }) : [];
-    const { endsAtReboot } = status;
     const wasOn = record.state === "running" || record.state === "suspended";
     // Some guests end without an event. Record the end now, so that other hosts do not show the VM as running.
     if (isOff(status.state) && wasOn) this.#deps.ended(id);
-    // A guest that reboots counts as running, also while its hypervisor's process is replaced for that.
-    const state = status.isRebooting && wasOn ? "running" : status.state;
+    const { state } = status;
     const isFull = fullDisks.length > 0;
     const detail = isFull
       ? `waits for space on ${fullPathsOf(fullDisks)}`
@@ -106,7 +104,6 @@ export class StatusService implements StatusSide {
       ...(protection.length > 0 && { protection }),
       ...(untrusted === undefined ? {} : { untrusted }),
       ...(saveWarnings.length > 0 && { saveWarnings }),
-      ...(endsAtReboot && { endsAtReboot }),
       ...(attachment === undefined
         ? {}
         : { attachment: attachment.way, uris: await domains.vbds.readersUris(record) }),

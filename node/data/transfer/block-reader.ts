@@ -120,7 +120,7 @@ export function asRegions(message: DestinationMessage): DestinationMessage {
     : message;
 }
 
-/** Digests this host's blocks and returns which of the peer's digests differ. `isSparse`: its regions are `sparse-region`. */
+/** Digests this host's blocks and returns which of the peer's digests differ. Its regions are `sparse-region`. */
 export async function compareDigests(
   store: BlockStore,
   {
@@ -132,12 +132,11 @@ export async function compareDigests(
     digests,
     onRead,
     signal,
-    isSparse = false,
-  }: Extract<SourceEffect, { type: "compare-digests" }> & DigestOptions & { isSparse?: boolean },
+  }: Extract<SourceEffect, { type: "compare-digests" }> & DigestOptions,
   guard?: ComparisonGuard,
 ): Promise<SourceEvent> {
   const range: DigestRange = {
-    level: isSparse && level === "region" ? "sparse-region" : level,
+    level: level === "region" ? "sparse-region" : level,
     start,
     count,
   };

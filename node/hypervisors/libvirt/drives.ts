@@ -43,11 +43,6 @@ function isRawFile(disk: XmlTree): boolean {
   );
 }
 
-export function hasReadOnlyDisks(config: string): boolean {
-  const { media = {} } = JSON.parse(config) as { media?: Record<string, string> };
-  return Object.values(media).includes(READ_ONLY_DISK);
-}
-
 export function mediaOf(domain: XmlElement): Medium[] {
   return elementsAt(domain, "devices", "disk")
     .filter(isDrive)

@@ -8,12 +8,12 @@
  */
 
 import { createHash, randomBytes } from "node:crypto";
-import { constants, existsSync, lstatSync, readdirSync } from "node:fs";
+import { constants, lstatSync } from "node:fs";
 import { mkdir, readFile, rename, rm } from "node:fs/promises";
 import { dirname, join } from "node:path";
 import { gunzipSync, gzipSync } from "node:zlib";
 import { isPresent } from "../../../storage/files/missing.ts";
-import { changeFolderMode, makeFolder, setOwnerAndMode } from "../../../storage/files/own-files.ts";
+import { makeFolder, setOwnerAndMode } from "../../../storage/files/own-files.ts";
 import { replaceFile } from "../../system/replace-file.ts";
 import { badSpec, immovable } from "../errors.ts";
 import { type FirmwareState, PACKED_MAX } from "./config.ts";
@@ -100,19 +100,6 @@ export class FirmwareStates {
   async forgetWritten(uuid: string): Promise<void> {
     const { mark, written } = await this.#note(uuid);
     if (written !== undefined) await this.#keep(uuid, { mark });
-  }
-
-  /**
-   * Widens the mode of libvirt's folders that versions up to 0.3.0 created as 0700. swtpm cannot start below such a
-   * folder, not even for a VM that Sojourn does not know. Returns the folders that it has changed.
-   */
-  reopenFolders(): string[] {
-    // Without notes, Sojourn has never written to these folders.
-    if (!existsSync(this.#notes)) return [];
-    const tpms = join(this.#root, TPM_FOLDER);
-    const ofVms = existsSync(tpms) ? readdirSync(tpms).map((uuid) => join(tpms, uuid)) : [];
-    const folders = [join(this.#root, NVRAM_FOLDER), tpms, ...ofVms];
-    return folders.filter((folder) => changeFolderMode(folder, { from: 0o700, to: PASSABLE }));
   }
 
   /**

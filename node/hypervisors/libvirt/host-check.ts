@@ -44,10 +44,10 @@ const Needs = z.object({
   isCpuExact: z.boolean().optional(),
   roms: BootRoms.optional(),
   loader: z.object({ path: z.string(), sizeBytes: z.int() }).optional(),
-  /** Hosts up to version 0.4.0 change the `<genid>` of a VM that arrives, and warn of that. */
+  /** Nothing reads this, but a host of 0.6.0 refuses needs without it. */
   hasGenid: z.boolean(),
-  /** Missing from hosts of earlier versions. `now` is missing for a VM that is off; `next` applies from its next start on. */
-  resources: z.object({ now: Resources.optional(), next: Resources }).optional(),
+  /** `now` is missing for a VM that is off; `next` applies from its next start on. */
+  resources: z.object({ now: Resources.optional(), next: Resources }),
 });
 type Needs = z.infer<typeof Needs>;
 
@@ -258,7 +258,6 @@ async function emulatorOf(libvirt: Libvirt, kind: MachineKind): Promise<string> 
  * the number of free huge pages varies, and a pinned VM may have its replica on a smaller host.
  */
 function resourceLacks({ resources }: Needs, root = "/"): Set<string> {
-  if (resources === undefined) return new Set();
   const { now, next } = resources;
   const running =
     now === undefined ? [] : [...processorLacks(now, root), ...memoryLacks(now, { root, isNow: true })];

@@ -91,7 +91,6 @@ async function settingsOf(
   const autostart = await libvirt.hasAutostart(uuid);
   const firmware = await states.read(uuid, [now.firmware, next.firmware]);
   await stays.remember(uuid, spec, definition);
-  // Leave out unused fields, because hosts of an earlier version refuse fields that they do not know.
   return {
     uuid,
     xml: forOtherHosts(xml, root),

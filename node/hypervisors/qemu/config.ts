@@ -68,12 +68,7 @@ export const QemuConfig = z.strictObject({
         '`{"type": "tap", "interface": "tap0"}`, `{"type": "stream", "path": SOCKET}` or `{"type": "user"}`. ' +
         '"model" is another card than virtio-net-pci',
     ),
-  agent: z
-    .boolean()
-    .optional()
-    .describe(
-      "a channel to the QEMU guest agent, for `--quiesce`. Hosts before version 0.3.0 refuse a VM with this setting",
-    ),
+  agent: z.boolean().optional().describe("a channel to the QEMU guest agent, for `--quiesce`"),
   arguments: z
     .array(z.string().max(TEXT_MAX))
     .max(ARGUMENTS_MAX)

@@ -42,8 +42,8 @@ export async function receiveStream(
     capabilities: [{ capability: "events", state: true }],
   });
   // Let QEMU announce the guest to the network only once: the VM is another host's until the resume, and QEMU keeps
-  // this one frame back until then. With no announcement at all, QEMU crashes at the guest's next reboot: see
-  // reset-fault.ts.
+  // this one frame back until then. With no announcement at all, QEMU frees a timer that it uses again at the guest's next
+  // reboot, and crashes.
   await client.execute("migrate-set-parameters", { "announce-rounds": 1 });
   const socket = folder.isGuarded() ? await passStream(client) : await connectStream(client, folder);
   enlargeWriteBuffer(socket);

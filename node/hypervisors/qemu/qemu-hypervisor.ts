@@ -50,7 +50,6 @@ import { endEarlier, goOn, QemuOutgoingMemory } from "./outgoing-memory.ts";
 import { openStream } from "./outgoing-stream.ts";
 import { putRawNodes, takeRawNodes } from "./raw-nodes.ts";
 import { releaseToQemu } from "./release.ts";
-import { ResetFaults } from "./reset-fault.ts";
 import { stateOf, stateOfSilent } from "./run-state.ts";
 import { surveyMachine } from "./survey.ts";
 import { Trials } from "./trial.ts";
@@ -113,7 +112,6 @@ export class QemuHypervisor implements Hypervisor, Adoption, Compatibility {
   readonly #incoming = new Map<string, DomainSpec>();
   /** VMs that this process received, that have their disks, and that were not resumed yet. */
   readonly #ready = new Set<string>();
-  readonly #resetFaults = new ResetFaults();
   readonly #ends = new KnownEnds();
   readonly #trials: Trials;
 
@@ -251,7 +249,7 @@ export class QemuHypervisor implements Hypervisor, Adoption, Compatibility {
   async status(id: string): Promise<DomainStatus> {
     const folder = this.#folder(id);
     const ended = this.#leases.has(id) ? undefined : this.#ends.of(folder);
-    return this.#resetFaults.complete(ended ?? (await this.#ask(folder, id)), folder);
+    return ended ?? this.#ask(folder, id);
   }
 
   async #ask(folder: DomainFolder, id: string): Promise<DomainStatus> {
@@ -335,7 +333,6 @@ export class QemuHypervisor implements Hypervisor, Adoption, Compatibility {
       try {
         await isDown;
       } catch (cause) {
-        if (this.#resetFaults.hasCrashed(folder)) return folder.writeExit({ state: "shutoff" });
         const reason = signal.aborted
           ? `the guest did not answer its power button for ${SHUTDOWN_TIMEOUT_MS / 1000} s; \`destroy\` ends it`
           : "its QEMU was lost before the guest had shut down";
@@ -423,7 +420,6 @@ export class QemuHypervisor implements Hypervisor, Adoption, Compatibility {
       throw new HypervisorError({ code: "HYPERVISOR_DOMAIN_EXISTS", domain: spec.id });
     }
     await folder.create(spec.id, { mode, spec });
-    this.#resetFaults.forget(folder);
     const { pid, lease, uid } = await launchDomain(folder, {
       spec,
       config,
@@ -534,9 +530,6 @@ export class QemuHypervisor implements Hypervisor, Adoption, Compatibility {
       if (event.event === "RESUME") this.#onResume(id);
     });
     goOnWithSpace(client, this.#folder(id));
-    const found = (): void => this.#log?.warn("QEMU would exit at its guest's next reboot", { domain: id });
-    // Ignore the error: QEMU has ended.
-    this.#resetFaults.watch(client, this.#folder(id), found).catch(() => undefined);
     client.onLoss(() => this.#onEnd(id));
   }
 
@@ -568,7 +561,6 @@ export class QemuHypervisor implements Hypervisor, Adoption, Compatibility {
     this.#leases.delete(id);
     this.#incoming.delete(id);
     this.#ready.delete(id);
-    this.#resetFaults.forget(folder);
     const file = await folder.process();
     if (file === undefined) await this.#quitAdopted(folder, id);
     this.#leases.delete(id);

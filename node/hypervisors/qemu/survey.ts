@@ -76,7 +76,6 @@ function withRoms(text: string, { devices, memory }: Machine): string {
     if (card === undefined || !model.startsWith("virtio")) return false;
     return memory.some(({ name }) => name.startsWith(`0000:00:${card.slots}/`));
   });
-  // Hosts of an earlier version do not know this setting, so leave it out if no card has a ROM.
   if (!hasRom.includes(true)) return text;
   const settings: { nics: object[] } = JSON.parse(text);
   const nics = settings.nics.map((nic, index) => (hasRom[index] ? { ...nic, rom: true } : nic));

@@ -21,7 +21,6 @@ import { type MemoryPass, MemoryPasses } from "../memory-passes.ts";
 import { frameHead, PageFrames } from "../stream-frames.ts";
 import { LIVE_PASSES, SteeredPasses } from "./steered-passes.ts";
 import { XenExtents } from "./stream-extents.ts";
-import { withTheirScript } from "./vif-script.ts";
 import type { XlMigrate } from "./xl-migrate.ts";
 import { XlStreamReader } from "./xl-stream.ts";
 
@@ -219,7 +218,7 @@ export class XenOutgoingMemory implements OutgoingMemory {
     this.#reportedPass = 1;
     try {
       // A suspended guest waits less for short pieces, because the hosts work on them side by side.
-      const written = withTheirScript(migrate.pieces(() => !maySuspend()));
+      const written = migrate.pieces(() => !maySuspend());
       for await (const data of this.#uncappedInSilence(written, maySuspend)) {
         const needed = reader.push(data);
         const bytes = needed.length === 1 ? needed[0]! : Buffer.concat(needed);

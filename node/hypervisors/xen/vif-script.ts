@@ -61,30 +61,3 @@ export function installVifScript(folder = SCRIPTS_FOLDER, xlConf = "/etc/xen/xl.
     return undefined;
   }
 }
-
-/** The script's name in a running VM's configuration (`ours`), and its replacement in an outgoing stream (`theirs`). */
-const NAMES = { ours: `${VIF_SCRIPT}"`, theirs: 'vif-bridge" ' } as const;
-/** xl's stream begins with a header of this length, whose last four bytes are the length of the configuration. */
-const HEADER_BYTES = 48;
-
-/**
- * Replaces our script's name by that of Xen's own in the configuration of an outgoing stream: a host of an earlier version
- * does not have our script. The replacement is padded to the same length, because the header states the length.
- */
-export async function* withTheirScript(stream: AsyncIterable<Uint8Array>): AsyncGenerator<Uint8Array> {
-  let head: Buffer | undefined = Buffer.alloc(0);
-  for await (const chunk of stream) {
-    if (head === undefined) {
-      yield chunk;
-      continue;
-    }
-    head = Buffer.concat([head, chunk]);
-    if (head.length < HEADER_BYTES) continue;
-    const end = HEADER_BYTES + head.readUInt32LE(HEADER_BYTES - 4);
-    if (head.length < end) continue;
-    for (let at = 0; (at = head.indexOf(NAMES.ours, at)) >= 0 && at < end; ) head.write(NAMES.theirs, at);
-    yield head;
-    head = undefined;
-  }
-  if (head !== undefined && head.length > 0) yield head;
-}

@@ -77,10 +77,7 @@ type Draft = XlImport & {
 };
 type Taker = (value: XlValue, draft: Draft) => void;
 
-/**
- * The import function for each xl setting. Most omit default values, because hosts with an earlier version do not know
- * all settings.
- */
+/** The import function for each xl setting. Most omit default values. */
 const TAKERS: Record<string, Taker> = {
   name: (value, draft) => {
     draft.name = textOf(value);

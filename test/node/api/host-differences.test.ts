@@ -25,7 +25,7 @@ beforeEach(() => {
 
 /**
  * Makes a host with the domain `web`. `answer` lists what the other host lacks for this domain. Without `answer`, the
- * other host runs an earlier version, which does not understand the question.
+ * other host refuses the question.
  */
 async function partsOf({
   needs = "{}",
@@ -97,7 +97,7 @@ test("a domain that could not run at the destination does not migrate, and the e
   expect(migrated).toBe(0);
 });
 
-test("a domain migrates despite minor differences, and to an older host that cannot report differences", async () => {
+test("a domain migrates despite minor differences, and to a host that cannot report differences", async () => {
   for (const answer of [{ answer: [OLDER] }, {}]) await migrate(await partsOf(answer));
   expect(migrated).toBe(2);
   expect(asked).toMatchObject([{ domain: { id: "d" }, needs: "{}" }, {}]);

@@ -45,7 +45,7 @@ test("a new domain gets a machine that an old QEMU on another host can build, to
   expect(await created(partsOf({ beta: NEW, gamma: OLD }))).toBe('{"machine":"pc-q35-7.2"}');
 });
 
-test("hosts of an earlier version, without an answer, or away change nothing; those asked in vain are named", async () => {
+test("hosts that refuse, are silent or are away change nothing; those asked in vain are named", async () => {
   const asked: string[] = [];
   const notes: string[] = [];
   expect(

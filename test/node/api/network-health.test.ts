@@ -5,7 +5,6 @@ import { risksOn } from "../../../node/api/networks/failover-risks.ts";
 import { guestRows } from "../../../node/api/networks/guest-rows.ts";
 import { fullRelays } from "../../../node/api/ways/relay-quotas.ts";
 import { faultOf } from "../../../node/control/networks/guest-faults.ts";
-import { reserved } from "../../../node/control/networks/reservation-edits.ts";
 import { cardsOf } from "../../../node/hypervisors/cards.ts";
 import type { HostPart } from "../../../protocol/networks/records.ts";
 import { gatewayOf, hasStandIn, mayBeGateway, peersOf } from "../../../protocol/networks/roles.ts";
@@ -83,29 +82,6 @@ describe("the choice of the exit", () => {
     });
     expect(parts.filter(mayBeGateway).map(({ host }) => host)).toEqual(["a", "b", "stays"]);
     expect(gatewayOf(viewOf(LAB, able), living("ab"))).toBe("b");
-  });
-});
-
-describe("a network with a host of an earlier version", () => {
-  test("a host of version 0.4.0 with the lowest id takes over, so no other one does", () => {
-    const attached = { guests, isAttached: true };
-    expect(gatewayOf(viewOf(LAB, { a: {}, b: attached }), living("ab"))).toBe("a");
-    expect(gatewayOf(viewOf(LAB, { a: { guests }, b: {}, c: attached }), living("abc"))).toBe("c");
-  });
-
-  test("no address is fixed while the gateway runs version 0.4.0, which would ignore it", () => {
-    const reserve = (a: Partial<HostPart>) => {
-      const network = viewOf(LAB, { a: { guests, ...a }, b: { gatewaySinceMs: 1 } });
-      return reserved(network, { name: "web", host: "a" }, [network]);
-    };
-    expect(() => reserve({})).toThrow("its gateway runs an earlier version");
-    // The last record of a lost gateway keeps its claim.
-    expect(reserve({ gatewaySinceMs: 2 }).address).toBe("10.77.0.2");
-  });
-
-  test("a VM on a host of version 0.4.0 is not said to lack a card", () => {
-    const network = viewOf(LAB, { a: { domains: 1 } });
-    expect(() => reserved(network, { name: "web", host: "a" }, [network])).toThrow("an earlier version");
   });
 });
 

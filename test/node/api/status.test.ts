@@ -262,12 +262,6 @@ describe("when a user asks for the status", () => {
       "4 % of the disk of alpha is free",
     ],
     [
-      "DOMAIN_ENDS_AT_REBOOT",
-      false,
-      { domains: [{ ...domainRow, endsAtReboot: true }] },
-      "moved web here with a fault: QEMU ends when the guest reboots",
-    ],
-    [
       "TRACKER_NOT_TRUSTED",
       false,
       { domains: [{ ...domainRow, untrusted: "its host crashed" }] },
@@ -396,20 +390,6 @@ describe("when a user asks for the status", () => {
     const fullDisks = [{ vbd: "root", path: "/srv/root.img", fullPath: "/srv" }];
     expect(statusOf({ ...fine, domains: [{ ...domainRow, fullDisks }] }).wants).toMatchObject([
       { code: "DOMAIN_WAITS_FOR_DISK", isUrgent: true, domain: "web" },
-    ]);
-  });
-
-  test("the status says how to mend domains that end at their guests' next reboot", () => {
-    const domains = [domainRow, shutoff].map((row): DomainRow => ({ ...row, endsAtReboot: true }));
-    expect(statusOf({ ...fine, domains: [domains[0]!] }).wants).toMatchObject([
-      { domain: "web", remedy: "`sojourn migrate web beta` fixes that" },
-    ]);
-    expect(statusOf({ ...fine, domains, members: [alpha] }).wants).toMatchObject([
-      {
-        says: expect.stringContaining("moved web and db here"),
-        remedy: "`sojourn stop web` and `sojourn start web` fix it for web; do the same for the others",
-        domains: ["web", "db"],
-      },
     ]);
   });
 

@@ -6,7 +6,6 @@ import { join } from "node:path";
 import { ControlServer } from "../../../node/api/server.ts";
 import type { ApiHandlers, ApiMethod } from "../../../node/contract/api.ts";
 import { AuditLog } from "../../../node/control/audit/audit-log.ts";
-import { controlError } from "../../../node/errors/control-errors.ts";
 
 export type LogLine = { level: string; message: string; fields?: Record<string, unknown> };
 
@@ -130,18 +129,10 @@ const METHODS: { [M in ApiMethod]: true } = {
   "session-end": true,
 };
 
-/** Without a handler for these methods, the daemon answers as one of an earlier version. `drain` works with both. */
-const LATER_METHODS: readonly string[] = ["maintenance", "drain-plan"];
-
 export function handlersOf(given: Partial<ApiHandlers>): ApiHandlers {
   const others = Object.keys(METHODS).map((method) => [
     method,
-    () =>
-      Promise.reject(
-        LATER_METHODS.includes(method)
-          ? controlError({ code: "CONTROL_UNKNOWN_METHOD", method })
-          : new Error(`the test has no handler for ${method}`),
-      ),
+    () => Promise.reject(new Error(`the test has no handler for ${method}`)),
   ]);
   return { ...(Object.fromEntries(others) as ApiHandlers), ...given };
 }

@@ -4,9 +4,8 @@ import { join } from "node:path";
 import { promisify } from "node:util";
 import { afterEach, beforeEach, describe, expect, test } from "vitest";
 import { namingLostLinks } from "../../../node/cli/drain.ts";
-import type { DomainRow } from "../../../node/contract/api.ts";
+import type { DomainRow, PlannedMove } from "../../../node/contract/api.ts";
 import { DrainNotes } from "../../../node/data/domains/guests/drain-notes.ts";
-import { controlError } from "../../../node/errors/control-errors.ts";
 import { NodeError } from "../../../node/errors/errors.ts";
 import { NO_LOG } from "../../../node/system/log.ts";
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
@@ -31,10 +30,8 @@ let asked: string[];
 let refusals: Map<string, NodeError>;
 /** The domains that `drain` has looked at, one by one. */
 let shown: string[];
-/** If true, the daemon behaves like an earlier version, which refuses the parameter `drain`. */
-let isOld: boolean;
-/** If true, the daemon puts migrations into a queue: none ends before all have been requested. */
-let hasQueue: boolean;
+/** If true, no migration ends before all have been requested. */
+let moveTogether: boolean;
 let bothWait: PromiseWithResolvers<void>;
 /** Called with the id of each domain that was stopped. */
 let whenStopped: (domain: string) => void;
@@ -49,6 +46,8 @@ let linkLost: PromiseWithResolvers<never> | undefined;
 /** The warnings with which `stop` answers. */
 let warnings: string[];
 let isBetaDrained: boolean;
+/** If false, the daemon's plan for the drain lacks the domains. */
+let isPlanned: boolean;
 
 const record: DomainRecord = {
   id: domainRow.id,
@@ -67,16 +66,12 @@ function nameOf(domain: string): string {
   return [...OWN, ...more].find(({ id }) => id === domain)!.name;
 }
 
-function badParams(method: string): Error {
-  return controlError({ code: "CONTROL_BAD_PARAMS", method, reason: "Unrecognized key: drain" });
-}
-
 beforeEach(async () => {
-  isOld = false;
-  hasQueue = false;
+  moveTogether = false;
   endTogether = false;
   isGuarded = false;
   isBetaDrained = false;
+  isPlanned = true;
   [more, linkLost, warnings] = [[], undefined, []];
   whenStopped = () => undefined;
   bothWait = Promise.withResolvers();
@@ -102,14 +97,12 @@ beforeEach(async () => {
       addresses: [],
       hypervisors: [],
       domains: 4,
-      ...(hasQueue && { migrationsAtOnceMax: 1 }),
     }),
     list: () =>
       [...OWN, ...more].map((row) =>
         isGuarded && row === domainRow ? { ...row, restart: readyRestart } : row,
       ),
     stop: async ({ domain, drain }) => {
-      if (drain !== undefined && isOld) throw badParams("stop");
       const done = act("stop", domain);
       whenStopped(domain);
       // If a domain is stopped for a drain (which empties a host of its domains), a real daemon writes this note. So
@@ -142,8 +135,18 @@ beforeEach(async () => {
       refusals.delete(`stop ${domain}`);
       return { domain, name: nameOf(domain), migration: "m-1", hostName: "alpha" };
     },
-    plan: ({ nearest }) => {
-      if (nearest !== undefined && isOld) throw badParams("plan");
+    maintenance: () => ({}),
+    "drain-plan": ({ domains = [], without = [] }) => {
+      const to = ["beta", "gamma"]
+        .map((hostName) => ({ host: `id-${hostName}`, hostName }))
+        .find(({ host }) => !without.includes(host))!;
+      return {
+        domains: isPlanned
+          ? domains.map((domain) => ({ domain, name: nameOf(domain), bytes: 0, to }) as PlannedMove)
+          : [],
+      };
+    },
+    plan: () => {
       return ["unfit", "beta", "gamma"].map((hostName, index) => ({
         host: `id-${hostName}`,
         hostName,
@@ -155,15 +158,14 @@ beforeEach(async () => {
     },
     migrate: async ({ domain, to, options }, { emit }) => {
       act(`migrate to ${to}`, domain);
-      if (options !== undefined && isOld) throw badParams("migrate");
       if (options?.ifBusy?.includes("restart"))
         return { wasRestarted: true, bootNotes: ["failover is not on again"] } as never;
       if (linkLost !== undefined) {
         emit({ ...progress, connected: false });
         await linkLost.promise;
       }
-      if (hasQueue && asked.length === 2) bothWait.resolve();
-      if (hasQueue) await bothWait.promise;
+      if (moveTogether && asked.length === 2) bothWait.resolve();
+      if (moveTogether) await bothWait.promise;
       return {} as never;
     },
   });
@@ -187,13 +189,6 @@ describe("with `sojourn drain`", () => {
     );
     expect(code).toBe(0);
     expect(stdout + stderr).toContain("and was restarted; failover is not on again");
-  });
-
-  test("`drain` shuts nothing down because an earlier daemon refuses the options for busy guests", async () => {
-    isOld = true;
-    const { code } = await runSojourn(["drain", "--to", "beta", "--max-downtime", "2s"], daemon);
-    expect(code).toBe(1);
-    expect(asked.filter((request) => request.startsWith("stop"))).toEqual([]);
   });
 
   test("`drain` stops the running domains of this host, and no other's, and notes them for `undrain`", async () => {
@@ -266,8 +261,8 @@ describe("with `sojourn drain`", () => {
     },
   );
 
-  test("`drain --to` requests all migrations at once if the daemon can queue them", async () => {
-    hasQueue = true;
+  test("`drain --to` requests all migrations at once", async () => {
+    moveTogether = true;
     const { stdout } = await runSojourn(["drain", "--to", "beta"], daemon);
     expect(stdout).toBe("moved   web\nmoved   mail\n");
   });
@@ -314,9 +309,9 @@ describe("with `sojourn drain`", () => {
   });
 
   test.each([false, true])(
-    "`drain --nearest` tries the next host if the nearest one has no room (earlier daemon: %s)",
-    async (old) => {
-      isOld = old;
+    "`drain --nearest` tries the next host if the nearest one has no room (planned: %s)",
+    async (planned) => {
+      isPlanned = planned;
       refusals.set(
         "migrate to id-beta id-of-mail",
         new NodeError("DESTINATION_FULL", { host: "beta", neededBytes: 2, freeBytes: 1 }),
@@ -408,14 +403,6 @@ describe("with `sojourn drain`", () => {
     more = [{ ...domainRow, id: "id-of-db", name: "db", host: "12D3KooWBeta", hostName: "beta", migration }];
     expect((await runSojourn(["drain"], daemon)).stdout).toBe("stopped web\nstopped mail\nmoved   db\n");
     expect(shown).toEqual(["id-of-db", "id-of-db"]);
-  });
-
-  test("`drain` writes the notes for `undrain` itself if the daemon is too old to write them", async () => {
-    isOld = true;
-    const { code } = await runSojourn(["drain"], daemon);
-    expect(code).toBe(0);
-    expect(asked).toEqual([`stop ${domainRow.id}`, "stop id-of-mail"]);
-    expect(noted()).toEqual(["web", "mail"]);
   });
 });
 

@@ -93,7 +93,6 @@ describe("with `sojourn migrate`", () => {
   test.each([
     [["--if-busy", "stay,slow"], "stay excludes slow and restart"],
     [["--max-downtime", "500"], "such as 500ms"],
-    [["--if-busy", "stay"], "runs an earlier version"],
   ])("`migrate %s` is refused with the reason", async (options, reason) => {
     await using daemon = await startTestDaemon({
       migrate: () => {
@@ -102,17 +101,6 @@ describe("with `sojourn migrate`", () => {
     });
     const { code, stderr } = await runSojourn(["migrate", "web", "beta", ...options], daemon);
     expect({ code, stderr }).toEqual({ code: 2, stderr: expect.stringContaining(reason) });
-  });
-
-  test("`migrate` works with an older daemon, which does not know the parameter `anywhere`", async () => {
-    await using daemon = await startTestDaemon({
-      migrate: ({ anywhere }) => {
-        if (anywhere === undefined) return hopReport;
-        const reason = "Unrecognized key: anywhere";
-        throw controlError({ code: "CONTROL_BAD_PARAMS", method: "migrate", reason });
-      },
-    });
-    expect(await runSojourn(["migrate", "web", "beta"], daemon)).toMatchObject({ code: 0 });
   });
 
   test("`migrate --bandwidth` takes limits by the hour, and `bandwidth` changes them during the migration", async () => {
@@ -135,7 +123,7 @@ describe("with `sojourn migrate`", () => {
     await runSojourn(["bandwidth", "web", "unlimited"], daemon);
     const rest = { bytesPerSecond: 50 << 20 };
     expect(seen).toEqual([
-      { bandwidthMaxBytesPerSecond: 2 << 20 },
+      { bandwidth: [{ bytesPerSecond: 2 << 20 }] },
       { bandwidth: [{ bytesPerSecond: 5 << 20, hours: { from: 8, to: 18 } }, rest] },
       [{ bytesPerSecond: 5 << 20, hours: { from: 22, to: 6 } }, rest],
       [],

@@ -57,7 +57,7 @@ test("`operator-key` writes an encrypted key, allows the present members with it
     operator: () => nobody,
     operate: ({ key, statements }) => {
       said.push(statements);
-      return { ...nobody, key, unaware: ["beta"] };
+      return { ...nobody, key };
     },
     admitted: () => [],
     revoke: ({ signed = [] }) => {
@@ -67,7 +67,7 @@ test("`operator-key` writes an encrypted key, allows the present members with it
   });
   const file = join(folder, "operator.pem");
   const made = await sojourn(["operator-key", file], "tulip", daemon.socketPath);
-  expect(made).toMatchObject({ code: 0, stdout: expect.stringContaining("beta runs an earlier version") });
+  expect(made).toMatchObject({ code: 0, stdout: expect.stringContaining("it alone admits and revokes") });
   expect((await stat(file)).mode & 0o777).toBe(0o600);
   expect(await readFile(file, "utf8")).toMatch(/^-----BEGIN ENCRYPTED PRIVATE KEY-----/);
   const allowed = read(said[0]![0]);

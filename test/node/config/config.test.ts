@@ -86,11 +86,8 @@ test("a section with one value set keeps its other defaults", () => {
   });
 });
 
-test("the former setting `peers` is refused, and the error names the commands that replace it", () => {
-  expect(issuesOf({ peers: [{ control: at(4701, HOST_A) }], colour: "red" })).toEqual([
-    expect.stringMatching(/^peers: .*delete this setting.*sojourn invite.*sojourn join/),
-    "configuration: there is no setting colour",
-  ]);
+test("an unknown setting is refused by its name", () => {
+  expect(issuesOf({ colour: "red" })).toEqual(["configuration: there is no setting colour"]);
   expect(issuesOf({ discovery: { peers: [] } })).toEqual([expect.stringMatching(/^discovery: .*"peers"/)]);
 });
 

@@ -158,7 +158,6 @@ const EXAMPLES: { [Code in NodeErrorCode]: NodeErrorFacts<Code> } = {
   VBD_RESIZED: { vbd: "disk0", sizeBytes: 4096, foundBytes: 8192 },
   VBD_REPLACED: { domain: "web", path: "/srv/web.raw", uses: "another file", remedy: "move it back" },
   VBD_BUSY: { vbd: "root", holder: "qemu-nbd 77" },
-  REPLICA_MODIFIED: { domain: "web", host: "bravo", reason: "a newer mtime" },
   HYPERVISOR_UNSUPPORTED: { host: "bravo", hypervisor: "xen" },
   HYPERVISOR_FAILED: { reason: "xl said no" },
   DOMAIN_IMMOVABLE: { reason: "the disk /srv/data.img is missing", remedy: "name it" },

@@ -50,13 +50,6 @@ test("a console's log stays small however much the guest writes, and keeps the l
   expect(text).toBe(Array.from({ length: 1001 - first }, (_, index) => line(first + index)).join(""));
 });
 
-test("a console's log stays small even if QEMU does not append to it, as earlier versions do not", async () => {
-  await write("w", 1000);
-  expect(statSync(log).blocks * 512).toBeLessThanOrEqual(BYTES_MAX + 41 * LINE_BYTES);
-  const text = (readFileSync(`${log}.1`, "latin1") + readFileSync(log, "latin1")).replaceAll("\0", "");
-  expect(text.endsWith(line(999) + line(1000))).toBe(true);
-});
-
 test("a console's log that is short is not cut", async () => {
   await write("a", 40);
   expect(statSync(log).size).toBe(40 * LINE_BYTES);

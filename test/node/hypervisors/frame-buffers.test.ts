@@ -45,7 +45,6 @@ test("a lane's buffer is used again once its frame is compressed, and not if it 
   const relay = new MemoryRelay({ stream: Readable.from(frames) } as unknown as OutgoingMemory, {
     limiter: new RateLimiter(systemClock, []),
     onLost: () => undefined,
-    takesLongChunks: () => true,
   });
   const given: Uint8Array[] = [];
   const packFirst = async (frame: Frame) => (given.push(frame.at(-1)!) === 1 ? [Buffer.alloc(100)] : frame);

@@ -155,7 +155,7 @@ async function send(path: string, sizeBytes: number): Promise<void> {
   const session = new Session<DestinationMessage>(
     channel,
     { received, lost: over.reject },
-    { decoder: codec.decodeDestination(), vbdSizesBytes: [sizeBytes], hasSparseSums: () => true },
+    { decoder: codec.decodeDestination(), vbdSizesBytes: [sizeBytes] },
   );
   void session.read();
   fill();

@@ -166,7 +166,7 @@ class LibvirtHolder implements VbdHolder {
   async guardExports(): Promise<void> {
     const { disks: all, nodes } = await this.#withoutDetached();
     const disks = all.filter(({ isOnExport }) => isOnExport);
-    // QEMU refuses if a block job is running; ignore that. Version 0.4.0 left guests on the exports without locks.
+    // QEMU refuses if a block job is running; ignore that.
     await this.#lock({ disks, nodes }).catch(ignoreRefusal);
     // A job on a raw disk does not see the guest's writes, so it must not succeed.
     await cancelJobs(
@@ -194,11 +194,6 @@ class LibvirtHolder implements VbdHolder {
   async toNative(exported: ExportedVbds): Promise<void> {
     const formats = await this.#options.formats();
     const graph = await this.#withoutDetached();
-    // Version 0.4.0 has let libvirt change a disk that was on its export. The guest needs that export until it ends.
-    const stuck = graph.lost.find(({ exportName }) =>
-      graph.nodes.some(({ file }) => file.includes(exportName)),
-    );
-    if (stuck !== undefined) throw changedDisk(stuck);
     await activate(this.#qmp, graph.disks);
     for (const { format, isOnExport, node, index } of graph.disks) {
       if (format !== undefined && isOnExport)

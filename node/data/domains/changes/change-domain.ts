@@ -50,8 +50,8 @@ export async function changeDomain(
 ): Promise<ChangedDomain> {
   const { domains } = deps;
   const hypervisor = domains.hypervisor(known.hypervisor);
-  const { state, isSilent, isRebooting } = await hypervisor.status(known.id);
-  const isOn = !isOff(state) || isSilent === true || isRebooting === true;
+  const { state, isSilent } = await hypervisor.status(known.id);
+  const isOn = !isOff(state) || isSilent === true;
   if (Object.keys(machine).length === 0) {
     const record = { ...known, name };
     if (!isTheirs(hypervisor, known)) await refuseName(deps, record, hypervisor);

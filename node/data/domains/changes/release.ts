@@ -69,14 +69,13 @@ export async function releaseDomain(deps: ReleaseDeps, record: DomainRecord): Pr
 }
 
 async function refuseUnlessEnded(hypervisor: Hypervisor, { id, name: domain }: DomainRecord): Promise<void> {
-  const { state, isSilent, isRebooting } = await hypervisor.status(id);
+  const { state, isSilent } = await hypervisor.status(id);
   if (isSilent) {
     const reason = "its process does not answer, so its guest may still be running";
     const remedy = `try again later; ${toType`sojourn destroy ${domain}`} ends it at once, like a power cut`;
     throw new NodeError("RELEASE_REFUSED", { domain, reason, remedy });
   }
-  const now = isRebooting ? "running" : state;
-  if (!isOff(now)) throw new NodeError("DOMAIN_STATE", { domain, state: now, wanted: "shutoff" });
+  if (!isOff(state)) throw new NodeError("DOMAIN_STATE", { domain, state, wanted: "shutoff" });
 }
 
 async function refuseMissing({ name, path, sizeBytes }: VbdRecord, domain: string): Promise<void> {

@@ -82,8 +82,8 @@ export async function hasGuestEnded(
   domain: string,
 ): Promise<boolean> {
   for (const endMs = performance.now() + DYING_MAX_MS; performance.now() < endMs; await pause(AGAIN_MS)) {
-    const { state, isSilent, isRebooting } = await hypervisor.status(domain);
-    if (!isSilent) return isOff(state) && !isRebooting;
+    const { state, isSilent } = await hypervisor.status(domain);
+    if (!isSilent) return isOff(state);
   }
   return false;
 }
@@ -117,13 +117,13 @@ async function endMigration(id: string, { metadata, domains, migrations }: Guest
  */
 async function note(
   id: string,
-  { self, metadata, domains, migrations, changed, log }: GuestEndDeps,
+  { self, metadata, domains, migrations, changed }: GuestEndDeps,
 ): Promise<boolean> {
   // Read this before the record: the start-up check takes no lock, and may store a crash while the hypervisor is asked.
   const { haveBegun } = domains.startUp;
   const record = await metadata.domains.get(id);
   if (record?.owner !== self || (record.state !== "running" && record.state !== "suspended")) return true;
-  const { state, isSilent, isRebooting } = await domains.hypervisor(record.hypervisor).status(id);
+  const { state, isSilent } = await domains.hypervisor(record.hypervisor).status(id);
   if (isSilent) return false;
   // Another program, such as `virsh`, has resumed a guest that had arrived paused. A migration notes that itself.
   if (state === "running" && record.state === "suspended" && migrations.outgoing(id) === undefined) {
@@ -135,17 +135,7 @@ async function note(
   // Leave a VM whose disks are not open yet to the checks at the daemon's start, or to its migration.
   const isEarly = !haveBegun || migrations.incoming(id) !== undefined;
   if (isEarly && domains.vbds.attachment(id) === undefined) return true;
-  if (isRebooting) {
-    if (migrations.incoming(id) !== undefined) return false;
-    log.warn("a guest's reboot has ended its process: the VM is booted again", { domain: id });
-    try {
-      await domains.boot(record, { acceptsDevices: true });
-      return true;
-    } catch (error) {
-      log.error("the VM could not be booted again", { domain: id, reason: messageOf(error) });
-    }
-  }
-  const ended = state === "crashed" || isRebooting || domains.startUp.isPending(id) ? "crashed" : "stopped";
+  const ended = state === "crashed" || domains.startUp.isPending(id) ? "crashed" : "stopped";
   await metadata.journal.commit({ domain: { ...record, state: ended } });
   changed(id);
   return true;

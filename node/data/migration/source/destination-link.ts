@@ -6,18 +6,10 @@
 
 import { backOffMs } from "../../../../protocol/back-off.ts";
 import { messageOf, toError } from "../../../../protocol/errors.ts";
-import { diskLayersOf } from "../../../../protocol/layers.ts";
 import { MIGRATION_PROTOCOL } from "../../../../protocol/limits.ts";
 import type { Ability, DestinationMessage } from "../../../../protocol/messages.ts";
 import { hasEnded, isBeforeHandover, type SourceState } from "../../../../protocol/source.ts";
-import { unpacked } from "../../../../protocol/travelling-state.ts";
-import {
-  TAKES_NO_LAYERS,
-  TAKES_NO_OFF_DOMAINS,
-  TAKES_NO_PAUSED,
-  TAKES_NO_QCOW2,
-  wordsOf,
-} from "../../../errors/peer-words.ts";
+import { wordsOf } from "../../../errors/peer-words.ts";
 import type { Pace } from "../../../transport/network.ts";
 import { codec } from "../../transfer/codec.ts";
 import { BulkConnection } from "../../transfer/connection.ts";
@@ -25,7 +17,7 @@ import type { Transfer } from "../../transfer/lanes/sending-channel.ts";
 import { wait } from "../../transfer/stall-watch.ts";
 import { Session } from "../session.ts";
 import { ConnectionRenewal } from "./connection-renewal.ts";
-import { FirstContact, type Refusal, refusalOfOlder } from "./refusal.ts";
+import { FirstContact, type Refusal } from "./refusal.ts";
 import type { SourceRun } from "./source-deps.ts";
 
 /** Concurrent disk reads when lanes (parallel connections) are used. Equals the thread pool's limit for bulk work. */
@@ -43,7 +35,6 @@ export class DestinationLink {
   readonly #hooks: LinkHooks;
   readonly #firstContact: FirstContact;
   readonly #renewal: ConnectionRenewal;
-  readonly #hasLayers: boolean;
   #session: Session<DestinationMessage> | undefined;
   #connection: BulkConnection | undefined;
   #abilities: readonly string[] = [];
@@ -52,7 +43,6 @@ export class DestinationLink {
   constructor(run: SourceRun, hooks: LinkHooks) {
     this.#run = run;
     this.#hooks = hooks;
-    this.#hasLayers = diskLayersOf(unpacked(run.context.domain).domain).length > 0;
     this.#firstContact = new FirstContact(run.deps.clock, run.options.stallTimeoutMs);
     this.#renewal = new ConnectionRenewal(run.options.connectionBytesMax, (reason) =>
       this.end(new Error(reason)),
@@ -112,19 +102,10 @@ export class DestinationLink {
     return this.#abilities.includes(ability);
   }
 
-  /** Why the destination's version cannot take this VM; undefined if it can. */
-  #whyTooOld(): string | undefined {
-    const { isOff, isPaused, hypervisor, openingBlocks } = this.#run.deps;
-    if (isPaused && hypervisor.manager !== undefined && !this.has("guest-state")) return TAKES_NO_PAUSED;
-    if (openingBlocks !== undefined && !this.has("qcow2")) return TAKES_NO_QCOW2;
-    if (this.#hasLayers && !this.has("layers")) return TAKES_NO_LAYERS;
-    return isOff && !this.has("off-domains") ? TAKES_NO_OFF_DOMAINS : undefined;
-  }
-
   #peerHas(abilities: readonly string[]): void {
     this.#abilities = abilities;
     this.#run.packer.peerHas(abilities);
-    this.#run.offers.peerHas(abilities);
+    this.#run.offers.forget();
   }
 
   async #keep(): Promise<void> {
@@ -166,10 +147,8 @@ export class DestinationLink {
             hasAnswered = true;
             const message = "reason" in told ? { ...told, reason: wordsOf(deps.toName, told.reason) } : told;
             if (message.type === "abilities") return this.#peerHas(message.names);
-            const tooOld = this.#whyTooOld();
-            const answer = tooOld === undefined ? message : refusalOfOlder(message, tooOld);
-            if (answer.type === "refuse") this.#firstContact.refused(answer);
-            return this.#hooks.received(session, answer);
+            if (message.type === "refuse") this.#firstContact.refused(message);
+            return this.#hooks.received(session, message);
           },
           lost: (error) => {
             log.info("link lost", { migration: context.migration, reason: error.message });
@@ -183,7 +162,6 @@ export class DestinationLink {
           limiter: this.#run.limiter,
           aheadMax: () => (connection.lanes.hasLanes ? READS_FOR_LANES : 1),
           pack: (frame, options) => packer.pack(frame, connection, options),
-          hasSparseSums: () => this.has("sparse-sums"),
         },
       );
       this.#session = session;

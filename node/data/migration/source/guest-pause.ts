@@ -6,17 +6,14 @@
 import type { DestinationMessage } from "../../../../protocol/messages.ts";
 import type { OutgoingMemory } from "../../../hypervisors/hypervisor.ts";
 import type { Session } from "../session.ts";
-import type { DestinationLink } from "./destination-link.ts";
 import type { SourceRun } from "./source-deps.ts";
 
 export class GuestPause {
   readonly #run: SourceRun;
-  readonly #link: DestinationLink;
   #isPaused: boolean;
 
-  constructor(run: SourceRun, link: DestinationLink) {
+  constructor(run: SourceRun) {
     this.#run = run;
-    this.#link = link;
     this.#isPaused = run.deps.isPaused;
   }
 
@@ -34,16 +31,9 @@ export class GuestPause {
     return true;
   }
 
-  /** Tells the destination the guest's state. Throws if that has changed, and the destination would not understand. */
+  /** Tells the destination the guest's state. */
   tell(session: Session<DestinationMessage>): void {
-    const { isOff, isPaused: wasPaused, toName } = this.#run.deps;
-    const isPaused = this.#isPaused;
-    if (isOff) return;
-    if (this.#link.has("guest-state")) session.send({ type: "guest-state", isPaused });
-    else if (isPaused !== wasPaused)
-      throw new Error(
-        `its guest was ${isPaused ? "paused" : "resumed"} meanwhile, which the earlier version of Sojourn on ${toName} would undo`,
-      );
+    if (!this.#run.deps.isOff) session.send({ type: "guest-state", isPaused: this.#isPaused });
   }
 
   /** For a suspended guest whose migration is given up: true if it must not be resumed. `memory`: its last stream. */

@@ -1,12 +1,11 @@
 /** Sends a VM's layers to the destination before its migration begins. The guest runs on undisturbed meanwhile. */
 
 import { messageOf } from "../../../../protocol/errors.ts";
-import { diskLayersOf } from "../../../../protocol/layers.ts";
 import { isOffState } from "../../../../protocol/travelling-state.ts";
 import type { DomainRecord } from "../../../../storage/metadata/records.ts";
 import type { HopReport, MigrationSummary } from "../../../contract/api.ts";
 import { NodeError } from "../../../errors/errors.ts";
-import { TAKES_NO_LAYERS, wordsOf } from "../../../errors/peer-words.ts";
+import { wordsOf } from "../../../errors/peer-words.ts";
 import { dataBytesOf } from "../../../hypervisors/kernel/data-bytes.ts";
 import type { HostDomains } from "../../domains/host-domains.ts";
 import { type LayerProgress, type OutgoingLayersDeps, sendLayers } from "../../layers/outgoing-layers.ts";
@@ -18,8 +17,6 @@ export type LayersFirstDeps = OutgoingLayersDeps & PreludeDeps & { domains: Host
 const PROGRESS_EVERY_MS = 250;
 
 export class LayersFirst extends Prelude {
-  /** True if the destination has an earlier version. It takes the VM only if it has the CDs and kernels itself. */
-  isTooOld = false;
   /** What was sent, for the migration's report; undefined if the destination had all layers. */
   report: HopReport["layers"];
   readonly #deps: LayersFirstDeps;
@@ -58,13 +55,11 @@ export class LayersFirst extends Prelude {
       const reason = `its base images, CDs or kernels could not be sent: ${messageOf(error)}`;
       throw place.offWith ?? new NodeError("MIGRATION_FAILED", { domain, host, reason }, { cause: error });
     });
-    const refused = (cause: string, reason: string): Error =>
-      new NodeError("MIGRATION_REFUSED", { domain, host, to, cause, reason });
-    if (outcome.kind === "refused") throw refused(outcome.code, wordsOf(to, outcome.reason));
-    if (outcome.kind === "too-old" && diskLayersOf(record).length > 0)
-      throw refused("PEER_VERSION", TAKES_NO_LAYERS);
-    this.isTooOld = outcome.kind === "too-old";
-    if (outcome.kind === "there" && outcome.sentBytes > 0)
+    if (outcome.kind === "refused") {
+      const reason = wordsOf(to, outcome.reason);
+      throw new NodeError("MIGRATION_REFUSED", { domain, host, to, cause: outcome.code, reason });
+    }
+    if (outcome.sentBytes > 0)
       this.report = { bytesSent: outcome.sentBytes, durationMs: clock.nowMs() - this.#beganMs };
   }
 

@@ -54,7 +54,7 @@ export async function beginsWithPoint(
   const held = await deps.pointsOf(host, id);
   if (held?.atMove === undefined) return false;
   // Only pre-copy lets the destination find blocks on its other disks, which can save most of the time.
-  const mayFindBlocks = held.atMove.hasTemplates !== false || (await hasOtherDisks(deps, id, host));
+  const mayFindBlocks = held.atMove.hasTemplates || (await hasOtherDisks(deps, id, host));
   if (isFirst && mayFindBlocks && isSlow(undefined, { bytesPerSecond })) return false;
   const replications = await metadata.replications.list(id);
   const known = replications.find((each) => each.host === host);

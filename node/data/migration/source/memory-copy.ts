@@ -88,7 +88,7 @@ export class MemoryCopy {
 
   constructor(run: SourceRun, link: DestinationLink) {
     const { machine, options, deps } = run;
-    this.#pause = new GuestPause(run, link);
+    this.#pause = new GuestPause(run);
     this.#run = run;
     this.#link = link;
     this.#dial = new MemoryDial(async () => deps.network.dial(await options.address(), run.stopping));
@@ -135,8 +135,7 @@ export class MemoryCopy {
     this.#tags.end();
     // Lift the deadline's rate limit: it applies only to the disk, which is copied by now.
     limiter.plan(Number.POSITIVE_INFINITY);
-    if (this.#link.has("page-tags") && !isFasterThanTagging(this.#link.pace, limiter))
-      session.send(this.#tags.ask());
+    if (!isFasterThanTagging(this.#link.pace, limiter)) session.send(this.#tags.ask());
   }
 
   tagged(message: Extract<DestinationMessage, { type: "page-tags" }>): void {
@@ -193,8 +192,6 @@ export class MemoryCopy {
       onSent: (bytes, pagesLeftOut) => meter.memorySent(bytes, pagesLeftOut),
       limiter,
       isWindowFull: () => judge.isWindowFull,
-      hasSparseSums: () => this.#link.has("sparse-sums"),
-      takesLongChunks: () => this.#link.has("long-chunks"),
       pages,
     });
     const { gauge, judge } = this.#judge(source, relay);
@@ -254,14 +251,7 @@ export class MemoryCopy {
     const { maySlow, mayRestart } = this.#rules;
     const { obstacle, isAtFloor, share } = this.#slowdowns.at(-1)!;
     const cpuShareMin = obstacle !== undefined ? 1 : isAtFloor ? share : undefined;
-    const canRestart = this.#link.has("off-domains");
-    this.tooBusy = {
-      pauseMs,
-      mayBeSlowed: !maySlow,
-      cpuShareMin,
-      canRestart,
-      restarts: mayRestart && canRestart,
-    };
+    this.tooBusy = { pauseMs, mayBeSlowed: !maySlow, cpuShareMin, restarts: mayRestart };
   }
 
   /** The guest has stopped for its freeze, `agoMs` ago. */

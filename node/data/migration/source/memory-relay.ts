@@ -59,10 +59,6 @@ export type MemoryRelayHooks = {
   /** Called for each chunk that is sent, with its length and the number of pages that were left out of it. */
   onSent?: (bytes: number, pagesLeftOut: number) => void;
   limiter: RateLimiter;
-  /** Whether the destination has the ability `sparse-sums`. */
-  hasSparseSums?: () => boolean;
-  /** Whether the destination has the ability `long-chunks`. */
-  takesLongChunks?: () => boolean;
   /** True while the hypervisor has to wait, because a frozen guest would wait too long for what is in flight. */
   isWindowFull?: () => boolean;
   /** Leaves out the pages, and the parts of pages, that the destination already has. */
@@ -76,8 +72,6 @@ export class MemoryRelay {
   readonly #onLost: (error: unknown) => void;
   readonly #onSent: MemoryRelayHooks["onSent"];
   readonly #limiter: RateLimiter;
-  readonly #hasSparseSums: () => boolean;
-  readonly #takesLongChunks: () => boolean;
   readonly #pages: MemoryPages | undefined;
   readonly #isWindowFull: () => boolean;
   readonly #retained: (Chunk & { endsFrame: boolean })[] = [];
@@ -105,8 +99,6 @@ export class MemoryRelay {
     this.#onLost = hooks.onLost;
     this.#onSent = hooks.onSent;
     this.#limiter = hooks.limiter;
-    this.#hasSparseSums = hooks.hasSparseSums ?? (() => false);
-    this.#takesLongChunks = hooks.takesLongChunks ?? (() => false);
     this.#isWindowFull = hooks.isWindowFull ?? (() => false);
     this.#pages = hooks.pages || undefined;
   }
@@ -186,7 +178,7 @@ export class MemoryRelay {
         if (message.type !== "memory") this.#wakeUp();
         // After a lost link, the destination may take a chunk from the old channel while this one still queues it.
         const data = lasting(message.data, allocate);
-        const frames = codec.encode({ ...message, data }, { isSparse: this.#hasSparseSums() });
+        const frames = codec.encode({ ...message, data }, { isSparse: true });
         const reached = this.#pages?.reached();
         for (const whole of reached === undefined ? frames : [...frames, ...codec.encode(reached)]) {
           const frame = await pack(whole, { stream: packing, hasChanges: message.type === "memory-changes" });
@@ -287,8 +279,7 @@ export class MemoryRelay {
   }
 
   #chunkBytesMax(): number {
-    const isLong = this.#takesLongChunks() && this.#pages?.sendsChanges !== true;
-    return isLong ? LONG_CHUNK_SIZE_MAX : MEMORY_CHUNK_SIZE_MAX;
+    return this.#pages?.sendsChanges === true ? MEMORY_CHUNK_SIZE_MAX : LONG_CHUNK_SIZE_MAX;
   }
 
   #isFull(): boolean {

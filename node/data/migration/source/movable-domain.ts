@@ -20,8 +20,8 @@ export async function movable(
 ): Promise<DomainRecord> {
   const { id } = record;
   const hypervisor = domains.hypervisor(record.hypervisor);
-  const { state, isSilent, isRebooting } = await hypervisor.status(id);
-  if (isOff(state) && !isSilent && !isRebooting) {
+  const { state, isSilent } = await hypervisor.status(id);
+  if (isOff(state) && !isSilent) {
     // QEMU outlives a guest that has powered off or panicked. This makes it close the files.
     if (hypervisor.manager === undefined) await domains.beginLastWindow(id);
     for (const { name, path } of await domains.vbds.vbdsOf(record))

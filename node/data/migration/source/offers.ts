@@ -6,7 +6,7 @@
 import { countOf } from "../../../../protocol/block-sender.ts";
 import { ProtocolError } from "../../../../protocol/errors.ts";
 import { BLOCKS_PER_MESSAGE_MAX, DIGEST_SIZE_BYTES } from "../../../../protocol/limits.ts";
-import type { Ability, DestinationMessage, SourceMessage, VbdIndex } from "../../../../protocol/messages.ts";
+import type { DestinationMessage, SourceMessage, VbdIndex } from "../../../../protocol/messages.ts";
 import { BLOCK_SIZE_BYTES, type BlockRun } from "../../../../protocol/units.ts";
 import { digestOf } from "../../../../storage/blocks/digests.ts";
 import type { Pace } from "../../../transport/network.ts";
@@ -38,7 +38,6 @@ const FIRST_BLOCKS = 512;
 export class Offers {
   readonly #limiter: RateLimiter;
   readonly #open = new Map<number, Pick<BlocksMessage, "purpose" | "vbd"> & { blocks: readonly number[] }>();
-  #isUnderstood = false;
   /** The latest answers: how many blocks were offered, and how many of them the destination had. */
   readonly #answers: { offered: number; found: number }[] = [];
   #firstBlocksLeft = FIRST_BLOCKS;
@@ -48,12 +47,8 @@ export class Offers {
     this.#limiter = limiter;
   }
 
-  /**
-   * Call this with the abilities (optional features) that the destination announces in a session, and with none when
-   * the session ends.
-   */
-  peerHas(abilities: readonly string[]): void {
-    this.#isUnderstood = abilities.includes("known-blocks" satisfies Ability);
+  /** Call this when a session begins or ends: earlier offers get no answer. */
+  forget(): void {
     this.#open.clear();
   }
 
@@ -64,7 +59,7 @@ export class Offers {
   get areWorthwhile(): boolean {
     const offered = this.#answers.reduce((sum, answer) => sum + answer.offered, 0);
     const found = this.#answers.reduce((sum, answer) => sum + answer.found, 0);
-    return this.#isUnderstood && found > offered * SHARE_MIN;
+    return found > offered * SHARE_MIN;
   }
 
   /** Returns the offer to send instead of `message`, or the message itself. */
@@ -74,7 +69,7 @@ export class Offers {
     const { data, ...head } = message;
     const blocks = blocksIn(message.runs);
     // After the handover a guest may wait for the next block, so there is no time to ask.
-    if (!this.#isUnderstood || message.purpose !== "precopy" || blocks.length < BLOCKS_MIN) return message;
+    if (message.purpose !== "precopy" || blocks.length < BLOCKS_MIN) return message;
     if (this.#firstBlocksLeft > 0) {
       this.#firstBlocksLeft -= blocks.length;
       return message;

@@ -38,16 +38,6 @@ export function reportOf(outcome: Outcome, { domain, self, to, isOff }: Names): 
   throw new NodeError("MIGRATION_FAILED", kind === "ended" ? { ...here, isOff: true } : here);
 }
 
-/**
- * True if the destination refused because it already receives as many VMs as it can. Only hosts of earlier versions
- * answer so; newer ones let the source wait.
- */
-export function hadNoRoom(outcome: Outcome): boolean {
-  return outcome.kind === "refused" && outcome.cause === "PEER_REFUSED" && NO_ROOM.test(outcome.reason);
-}
-
-const NO_ROOM = /: it receives \d+ domains already$/;
-
 /** Throws MIGRATION_TOO_LATE or MIGRATION_UNDECIDED if the handover came before the cancel. */
 export function checkStayed(outcome: Outcome, { domain, to, isOff }: Names): void {
   const { kind } = outcome;

@@ -31,7 +31,7 @@ import { borrowSums } from "../borrowed-sums.ts";
 import { PhaseNews } from "../phase-news.ts";
 import { reasonOf } from "../session.ts";
 import { HandoverRecords } from "./handover-records.ts";
-import { hadNoRoom, type Names, type Outcome } from "./outcome.ts";
+import type { Names, Outcome } from "./outcome.ts";
 import type { OutgoingDeps, SharedTurns } from "./outgoing-deps.ts";
 import type { PointFirst } from "./point-first.ts";
 import type { PreMigrate } from "./pre-migrate.ts";
@@ -292,7 +292,7 @@ export class OutgoingMigration {
     return {
       mayDropPoints: this.mayDropPoints,
       terms: () => replication.terms(this.#domain),
-      changes: ({ knowsChoices }) => replication.changesOfMove(this.#domain, { to, knowsChoices }),
+      changes: () => replication.changesOfMove(this.#domain, to),
       since: (point, written) => replication.since(this.#domain, to, point, written),
       lacks: (written) => replication.lacking.lacks(this.#domain, written),
     };
@@ -513,8 +513,7 @@ export class OutgoingMigration {
   async #aborted(reason: string): Promise<void> {
     void this.#deps.replication.migrationFailed(this.#domain.id, this.context.destination);
     const outcome = await this.#outcomeOfAbort(reason);
-    // If the destination only had no room, the migration is queued again, so it has not failed.
-    if (!hadNoRoom(outcome)) void this.#deps.hooks.run("failed", { ...this.#facts(), reason });
+    void this.#deps.hooks.run("failed", { ...this.#facts(), reason });
     // Store this first: the caller may ask for a plan next.
     await this.#foretold.failed(this.#driver?.memory.tooBusy?.cpuShareMin);
     this.#settle.resolve(outcome);

@@ -5,7 +5,6 @@
 
 import { ProtocolError } from "../../../../protocol/errors.ts";
 import { PROTOCOL_VERSION } from "../../../../protocol/limits.ts";
-import type { DestinationMessage } from "../../../../protocol/messages.ts";
 import type { Clock } from "../../../system/clock.ts";
 
 /** Why the destination does not take the VM. `cause` is an error code of the destination, or PEER_VERSION. */
@@ -66,15 +65,4 @@ function hopelessFailure(
   return isInVain
     ? { reason: `the destination cannot be reached: ${message}`, refusal: undefined }
     : undefined;
-}
-
-/**
- * Call this with the answers of a host that lacks a needed ability, such as `off-domains`. Such a host either accepts
- * or wrongly blames the VM's settings. Both answers are replaced by a refusal that names the real cause, so the
- * migration ends before anything is copied.
- */
-export function refusalOfOlder(answer: DestinationMessage, reason: string): DestinationMessage {
-  const isAboutSettings = answer.type === "refuse" && answer.code === "DOMAIN_SPEC";
-  if (answer.type !== "accept" && !isAboutSettings) return answer;
-  return { type: "refuse", code: "PEER_VERSION", reason };
 }

@@ -235,9 +235,7 @@ export class SourceDriver {
     const memory = this.#memory;
     switch (effect.type) {
       case "send":
-        return this.#send(
-          this.#link.has("sparse-regions") ? { ...effect, message: asSparse(effect.message) } : effect,
-        );
+        return this.#send({ ...effect, message: asSparse(effect.message) });
       case "send-blocks":
         return this.#sendBlocks(effect);
       case "persist":
@@ -309,7 +307,7 @@ export class SourceDriver {
   }
 
   #tellSchedules(session: Session<DestinationMessage>): Promise<void> {
-    return this.protection.tell(session, (ability) => this.#link.has(ability));
+    return this.protection.tell(session);
   }
 
   #collectDirty(attempt: number): void {
@@ -428,13 +426,11 @@ export class SourceDriver {
   }
 
   async #compare(effect: Extract<SourceEffect, { type: "compare-digests" }>): Promise<SourceEvent> {
-    const isSparse = this.#link.has("sparse-regions");
     await this.#deps.faults.point("source-reconciling");
     const onRead = (bytes: number): void => this.meter.compared(bytes);
     const request = {
       ...effect,
       onRead,
-      isSparse,
       signal: AbortSignal.any([this.#stopping.signal, this.#left.signal]),
     };
     return compareDigests(this.#deps.attachment.store(effect.vbd), request, this.#deps.guard);

@@ -11,8 +11,6 @@ export type TooBusy = {
   mayBeSlowed: boolean;
   /** The lowest fraction of its CPU time to which the guest can be slowed; undefined if that is not known. */
   cpuShareMin: number | undefined;
-  /** False if the destination takes no VM that is off. */
-  canRestart: boolean;
   /** True if the guest is restarted at the destination instead. */
   restarts: boolean;
 };
@@ -33,14 +31,12 @@ export function tooBusyReason(
 }
 
 export function tooBusyRemedy(
-  { pauseMs, mayBeSlowed, canRestart }: TooBusy,
+  { pauseMs, mayBeSlowed }: TooBusy,
   { domain, to }: { domain: string; to: string },
 ): string {
   const longer = `${Math.ceil((pauseMs * 1.5) / 1000)}s`;
   const slow = mayBeSlowed ? "`--if-busy slow` slows the guest until the pause is short; " : "";
-  const restart = canRestart
-    ? "`--if-busy slow,restart` shuts the guest down and boots it there"
-    : `\`--if-busy restart\` needs a later version of Sojourn on ${to}`;
+  const restart = "`--if-busy slow,restart` shuts the guest down and boots it there";
   const accept = toType`sojourn migrate ${domain} ${to} --max-downtime ${longer}`;
   return `${accept} accepts the pause; ${slow}${restart}`;
 }

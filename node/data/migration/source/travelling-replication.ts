@@ -5,7 +5,7 @@
 
 import type { BlockBitmap } from "../../../../protocol/block-bitmap.ts";
 import { LACKS_MAX } from "../../../../protocol/limits.ts";
-import type { Ability, Lack, Point, PointsLost, SourceMessage } from "../../../../protocol/messages.ts";
+import type { Lack, Point, PointsLost, SourceMessage } from "../../../../protocol/messages.ts";
 import { nameOfPoint } from "../../../../protocol/points/messages.ts";
 import type { ScheduleChange, Terms } from "../../../../protocol/points/moved-schedules.ts";
 import type { SourceContext } from "../../../../protocol/source.ts";
@@ -16,7 +16,7 @@ export type ReplicationAccess = {
   /** True if the operator allows the destination to delete its older recovery points. */
   mayDropPoints: boolean;
   terms(): Promise<Terms & { isExported: boolean }>;
-  changes(destination: { knowsChoices: boolean }): Promise<ScheduleChange[]>;
+  changes(): Promise<ScheduleChange[]>;
   /** The blocks that were written since this point of the destination; undefined if that is not known. */
   since(point: Point, written: readonly BlockBitmap[]): Promise<readonly BlockBitmap[] | undefined>;
   lacks(written: readonly BlockBitmap[]): Promise<Lack[]>;
@@ -25,8 +25,6 @@ export type ReplicationAccess = {
 type Peer = { send(message: SourceMessage): void };
 
 export class TravellingReplication {
-  /** True if the VM is replicated, but the destination's version cannot continue the replication. */
-  #isLost = false;
   #changes: readonly ScheduleChange[] = [];
   #pointsLost: PointsLost | undefined;
   /** What the other replicas lack, up to the last round of the guest's writes. */
@@ -65,17 +63,15 @@ export class TravellingReplication {
   /**
    * Sends the schedules. Call this after each `accept`, and when the memory is about to be sent: they may have changed.
    */
-  async tell(peer: Peer, has: (ability: Ability) => boolean): Promise<void> {
+  async tell(peer: Peer): Promise<void> {
     if (this.#access === undefined) return;
     const { schedules, choices, isExported } = await this.#access.terms();
     const { domain, generation } = this.#context;
-    this.#isLost = !has("schedules") && schedules.some(({ everyMs }) => everyMs !== undefined);
-    if (!has("schedules")) return;
     peer.send({ type: "schedules", domain: domain.id, generation, schedules });
     if (isExported) peer.send({ type: "exported" });
     if (schedules.length === 0) return;
     peer.send({ type: "choices", choices });
-    this.#changes = await this.#access.changes({ knowsChoices: has("choices") });
+    this.#changes = await this.#access.changes();
   }
 
   /**
@@ -102,9 +98,8 @@ export class TravellingReplication {
     if (this.#lacks.length > 0) peer.send({ type: "lacks", lacks: this.#lacks });
   }
 
-  report(): Pick<HopReport, "protectionLost" | "replicationChanges" | "pointsLost"> {
+  report(): Pick<HopReport, "replicationChanges" | "pointsLost"> {
     return {
-      ...(this.#isLost && { protectionLost: true }),
       ...(this.#changes.length > 0 && { replicationChanges: this.#changes }),
       ...(this.#pointsLost && { pointsLost: this.#pointsLost }),
     };

@@ -233,7 +233,7 @@ export class SendingChannel extends LanedChannel {
 
   async #openLane(): Promise<void> {
     const lane = await this.#deps.open(this.#mark).catch(() => {
-      // The peer has an earlier version, or a second connection does not reach it.
+      // A second connection does not reach the peer.
       this.#mayAskAtMs = Infinity;
       return undefined;
     });

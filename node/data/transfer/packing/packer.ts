@@ -18,23 +18,28 @@ import { LinkProbe } from "./link-probe.ts";
 import { HAS_ZSTD, isCompressible, pack } from "./zstd.ts";
 import { hasMemoryForLong, type PackingStream } from "./zstd-stream.ts";
 
+/** Every host has these. A source of 0.6.0 still uses each of them only if the destination announces it. */
+const STANDARD_ABILITIES: readonly Ability[] = [
+  "known-blocks",
+  "page-tags",
+  "sparse-sums",
+  "sparse-regions",
+  "long-chunks",
+  "off-domains",
+  "guest-state",
+  "schedules",
+  "choices",
+  "qcow2",
+  "layers",
+];
+
 /**
  * Returns the optional features of the protocol that this host supports as a destination. The source may use only those
  * that the destination has announced. `freeBytes`: the memory that this host can use for a migration.
  */
 export function presentAbilities(freeBytes: number): readonly Ability[] {
   return [
-    "known-blocks",
-    "page-tags",
-    "sparse-sums",
-    "sparse-regions",
-    "long-chunks",
-    "off-domains",
-    "guest-state",
-    "schedules",
-    "choices",
-    "qcow2",
-    "layers",
+    ...STANDARD_ABILITIES,
     ...(HAS_ZSTD ? (["zstd", "zstd-stream"] as const) : []),
     ...(HAS_ZSTD && hasMemoryForLong(freeBytes) ? (["zstd-long"] as const) : []),
     ...(hasMemoryForLong(freeBytes) ? (["page-changes"] as const) : []),

@@ -7,16 +7,10 @@ import { once } from "node:events";
 import { mkdir, mkdtemp, readdir, rm, writeFile } from "node:fs/promises";
 import { type AddressInfo, createServer } from "node:net";
 import { tmpdir } from "node:os";
-import { dirname, join } from "node:path";
+import { join } from "node:path";
 import { afterEach, beforeEach, describe, expect, test } from "vitest";
-import { completionScript } from "../../../../node/cli/completion.ts";
 import type { Finding, Run } from "../../../../node/cli/doctor/finding.ts";
-import {
-  examineClock,
-  examineCompletion,
-  examineNode,
-  examinePort,
-} from "../../../../node/cli/doctor/host.ts";
+import { examineClock, examineNode, examinePort } from "../../../../node/cli/doctor/host.ts";
 import {
   examineKvm,
   examineQemu,
@@ -29,7 +23,6 @@ import {
 } from "../../../../node/cli/doctor/hypervisors.ts";
 import { examineKeptMemory } from "../../../../node/cli/doctor/left-over.ts";
 import { examineStorage } from "../../../../node/cli/doctor/storage.ts";
-import { buildProgram } from "../../../../node/cli/main.ts";
 import { hostPaths } from "../../../../node/config/host-paths.ts";
 import { LevelStore } from "../../../../storage/metadata/level-store.ts";
 import { repairMetadata } from "../../../../storage/metadata/metadata-repair.ts";
@@ -317,17 +310,6 @@ test("`doctor` says how much space the memory of domains takes that have left", 
   const [finding] = await examineKeptMemory(paths);
   expect(finding).toMatchObject({ state: "ok", remedy: expect.stringContaining("keptMemoryBytesMax") });
   expect(finding?.found).toMatch(/^2MiB of 2 VMs /);
-});
-
-test("`doctor` finds a completion script of an earlier version, which runs other hosts' names", async () => {
-  const file = join(folder, "etc/bash_completion.d/sojourn");
-  await mkdir(dirname(file), { recursive: true });
-  await writeFile(file, 'COMPREPLY=($(compgen -W "$(sojourn hosts --quiet 2>/dev/null)" -- "$word"))\n');
-  const [finding, ...others] = await examineCompletion(folder);
-  expect(finding).toMatchObject({ state: "limited", remedy: `\`sojourn completion bash > ${file}\`` });
-  expect(others).toEqual([]);
-  await writeFile(file, completionScript(await buildProgram(), "bash"));
-  expect(await examineCompletion(folder)).toEqual([]);
 });
 
 describe("when `doctor` checks the rest of the host", () => {

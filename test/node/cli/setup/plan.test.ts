@@ -23,7 +23,6 @@ import { runSojourn } from "../run-sojourn.ts";
 const UNIT = { program: ["/usr/bin/sojourn"], dataDir: "/var/lib/sojourn" };
 const DAEMON_UNIT = "etc/systemd/system/sojourn.service";
 const DOMAINS_UNIT = "etc/systemd/system/sojourn-domains.service";
-const NBD_SETTINGS = "etc/modprobe.d/sojourn.conf";
 
 let root: string;
 beforeEach(() => {
@@ -49,40 +48,6 @@ async function setUp({
   return steps.map(({ action, path }) => `${action} ${path.slice(1)}`);
 }
 
-/** The file that the first released version with a Debian package wrote for the kernel's NBD client. */
-const RELEASED_NBD_SETTINGS = `# Written by Sojourn; changes are overwritten.
-# What is on a guest's disk is not this host's to look for.
-options nbd max_part=0
-`;
-
-/** The daemon's unit as that version wrote it, on a host where npm had installed the program. */
-const RELEASED_UNIT = `# Written by Sojourn; changes are overwritten. \`systemctl edit sojourn.service\` keeps yours.
-[Unit]
-Description=Sojourn: moves running domains from host to host
-Wants=network-online.target
-After=network-online.target xen.service xenstored.service xen-init-dom0.service xenconsoled.service xendomains.service
-
-[Service]
-Type=exec
-ExecStart=/usr/bin/node /opt/sojourn/dist/node/bin.js up --data-dir /srv/data
-# Not after \`sojourn leave\`, which ends the daemon well.
-Restart=on-failure
-RestartSec=1
-# Guests, their device models and Xen's helpers begin as processes of this unit and outlive the daemon: whoever stops
-# or restarts it ends the daemon alone.
-KillMode=process
-OOMPolicy=continue
-TimeoutStopSec=90
-LimitNOFILE=65536
-# No other user reads what the daemon writes. Hooks have the usual mask: they may write files for other programs.
-UMask=0077
-Environment=SOJOURN_HOOK_UMASK=0022
-TasksMax=infinity
-
-[Install]
-WantedBy=multi-user.target
-`;
-
 describe("when `setup` prepares a host", () => {
   test("`setup --service` installs the systemd units on a host of QEMU, and Xen's files where Xen is", async () => {
     const args = ["setup", "--service", "--yes", "--root", root, "--program", "/usr/bin/sojourn"];
@@ -99,14 +64,6 @@ describe("when `setup` prepares a host", () => {
     put(clusterFile(UNIT.dataDir));
     const { stdout } = await runSojourn([...args, "/usr/local/bin/sojourn"]);
     expect(stdout).toMatch(/\nDone\. If the units do not run yet: `systemctl start [^`]+`\.\n$/);
-  });
-
-  test("the nbd module's setting of an earlier version is removed, unless somebody has changed it", async () => {
-    put(NBD_SETTINGS, RELEASED_NBD_SETTINGS);
-    expect(await setUp({ forXen: true })).toContain(`remove ${NBD_SETTINGS}`);
-    put(NBD_SETTINGS, `${RELEASED_NBD_SETTINGS}options nbd nbds_max=64\n`);
-    expect(await setUp({ forXen: true })).toEqual([]);
-    expect(isThere(NBD_SETTINGS)).toBe(true);
   });
 
   test("systemd gives a shutdown more time while DRAIN_OPTIONS moves the domains, and only then", async () => {
@@ -169,15 +126,6 @@ describe("when a host has the Debian package", () => {
         found: expect.stringContaining(`/${DAEMON_UNIT}: changed here`),
       }),
     ]);
-  });
-
-  test("a unit that a released version wrote makes room, and not if somebody has changed its command", async () => {
-    put(DAEMON_UNIT, RELEASED_UNIT);
-    await setUp();
-    expect(changed()).toEqual([]);
-    put(DAEMON_UNIT, RELEASED_UNIT.replace("ExecStart=", "ExecStart=/usr/bin/nice -n 5 "));
-    await setUp({ dataDir: "/srv/data" });
-    expect(changed()).toEqual([DAEMON_UNIT, DOMAINS_UNIT]);
   });
 
   test("the units for another data folder are kept up to date in /etc", async () => {

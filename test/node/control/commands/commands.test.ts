@@ -185,18 +185,6 @@ describe("if a domain is on another host", () => {
     expect(await alpha.type("start", { domain: "web" })).toEqual({ result: started });
   });
 
-  test("a command fails if the domain's host is too old to take it, and the error says what to type there", async () => {
-    await hosts.start("beta", { isOld: true });
-    const alpha = await hosts.start("alpha", { placed: { web: "beta" } });
-    expect(await alpha.type("migrate", move)).toMatchObject({
-      error: {
-        code: "DOMAIN_ELSEWHERE",
-        message: expect.stringContaining("web is on beta"),
-        remedy: "run `sojourn migrate web gamma` on beta",
-      },
-    });
-  });
-
   test("a command is sent to the domain's host only if the client asks for that", async () => {
     // Scripts for earlier versions rely on this.
     const { alpha, asked } = await stage();

@@ -48,7 +48,7 @@ export class CommandHosts implements Disposable {
   async start(name: string, options: Partial<CommandHostOptions> = {}): Promise<CommandHost> {
     const dataDir = join(this.#folder, name);
     mkdirSync(dataDir);
-    const defaults = { handlers: {}, placed: {}, isOld: false, isLeaving: false };
+    const defaults = { handlers: {}, placed: {}, isLeaving: false };
     const host = new CommandHost(this.#hub.join(name), { ...defaults, ...options, dataDir });
     await host.start();
     return host;
@@ -63,8 +63,6 @@ type CommandHostOptions = {
   /** The handlers with which the host carries out commands for its own domains. */
   handlers: Partial<ApiHandlers>;
   placed: Placed;
-  /** True if the host runs an earlier version, which accepts no commands from other hosts. */
-  isOld: boolean;
   /** True if the host has just handed its domains over, and has not finished their migrations. */
   isLeaving: boolean;
 };
@@ -107,10 +105,8 @@ export class CommandHost {
     const own = handlersOf(this.#options.handlers);
     const handlers = { ...own, ...travellingHandlers(this.#deps, own) };
     this.dispatcher = new Dispatcher({ handlers, log: NO_LOG, audit });
-    if (!this.#options.isOld) {
-      await this.network.handle(COMMANDS_PROTOCOL, (...opened) => this.#handler(...opened));
-      await this.restart();
-    }
+    await this.network.handle(COMMANDS_PROTOCOL, (...opened) => this.#handler(...opened));
+    await this.restart();
     await this.network.start();
   }
 

@@ -107,7 +107,6 @@ test.each<[string, Facts]>([
     { mine: { replica: 2 } },
   ],
   ["alpha is up, and may run the VM without a lease", { alpha: { isLeaseless: true } }],
-  ["it runs an earlier version of Sojourn", { alpha: "NETWORK_NO_PROTOCOL" }],
   ["migrating to it from alpha, which is up", { mine: RECEIVING, alpha: { isLeaseless: false } }],
   ["restored from a backup", { state: "gone" }],
   ["the cluster no longer admits it", { isExcluded: true }],

@@ -29,7 +29,7 @@ async function askersOf(answer: (candidate: Candidate) => Probe) {
   };
 }
 
-test("500 requests take one message, and an invalid one fails alone; only a batch is told the room", async () => {
+test("500 requests take one message, and an invalid one fails alone", async () => {
   const roomOf = (bytes: number): Probe => ({ copies: [], room: [{ pool: "memory", bytes, spareBytes: 9 }] });
   const { batching, single, messages } = await askersOf(({ generation }) => roomOf(generation));
   const numbers = Array.from({ length: 500 }, (_, index) => index - 1);
@@ -38,7 +38,7 @@ test("500 requests take one message, and an invalid one fails alone; only a batc
   );
   expect(answers).toEqual(["refused", ...numbers.slice(1).map(roomOf)]);
   expect(messages.mock.calls.filter(([, protocol]) => protocol === HOSTS_PROTOCOL)).toHaveLength(1);
-  expect(await single.probe(candidate(1), NEVER)).toEqual({ copies: [] });
+  expect(await single.probe(candidate(1), NEVER)).toEqual(roomOf(1));
 });
 
 test.each([

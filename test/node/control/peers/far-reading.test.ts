@@ -90,11 +90,6 @@ test("a lost answer does not mean that no backup runs there", async () => {
   await expect(endedByMove()).rejects.toMatchObject({ code: "PEER_UNREACHABLE" });
 });
 
-test("a host that is too old to name its backups holds no move up", async () => {
-  const { endedByMove } = await askBeta({}, { isOld: true });
-  expect(await endedByMove()).toBeUndefined();
-});
-
 test("requests to 200 hosts dial only a few of them at a time", async () => {
   const dials = { open: 0, most: 0, all: 0 };
   const connect = async (): Promise<never> => {

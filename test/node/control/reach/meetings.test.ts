@@ -69,27 +69,14 @@ it("a relay that carries only control messages leaves data to another one, or sa
   );
 });
 
-it.each([
-  [{ hub: { relay: { carries: "nothing" } } }, "no-relay", "hub: relaying is turned off there"],
-  [{ hub: { isEarlierVersion: true } }, "no-relay", "hub: it runs an earlier version"],
-  [{ beta: { ...HIDDEN, isEarlierVersion: true } }, "earlier-version", "beta runs an earlier version"],
-] as const)("with %j two hidden hosts have no way, and know why", async (odd, obstacle, reason) => {
-  const { alpha, beta } = await hosts.start({ alpha: HIDDEN, beta: HIDDEN, hub: {}, ...odd });
-  await expect(alpha.connect(beta)).rejects.toThrow(reason);
-  expect(alpha.reach.wayTo(beta.id)).toMatchObject({ kind: "none", obstacle });
-});
-
-it("a host of an earlier version is not called to meetings again and again", async () => {
-  const { alpha, beta, hub } = await hosts.start({
+it("two hidden hosts have no way if their hub relays nothing, and know why", async () => {
+  const { alpha, beta } = await hosts.start({
     alpha: HIDDEN,
-    beta: { ...HIDDEN, isEarlierVersion: true },
-    hub: {},
+    beta: HIDDEN,
+    hub: { relay: { carries: "nothing" } },
   });
-  await expect(alpha.connect(beta)).rejects.toThrow("earlier version");
-  await hub.stop();
-  await expect(alpha.connect(beta)).rejects.toThrow("earlier version");
-  alpha.aheadMs = 6 * 60_000;
-  await expect(alpha.connect(beta)).rejects.not.toThrow("earlier version");
+  await expect(alpha.connect(beta)).rejects.toThrow("hub: relaying is turned off there");
+  expect(alpha.reach.wayTo(beta.id)).toMatchObject({ kind: "none", obstacle: "no-relay" });
 });
 
 it("when the month's bytes are used up, data is cut and refused until the next month, and control goes on", async () => {

@@ -31,7 +31,6 @@ const SECRETS = [{ secret: randomBytes(32), epoch: 1, othersEndAtMs: 0 }];
 export type HostOptions = {
   isHidden?: true;
   /** The host does not answer requests about meetings. */
-  isEarlierVersion?: true;
   relay?: Partial<NodeConfig["relay"]>;
 };
 
@@ -49,12 +48,10 @@ export class ReachHost {
   /** By how many ms this host's clocks are ahead. */
   aheadMs = 0;
   readonly #keys: ClusterKeys;
-  readonly #options: HostOptions;
 
   constructor(name: string, deps: { privateKey: PrivateKey; folder: string }, options: HostOptions) {
     const { privateKey, folder } = deps;
     this.name = name;
-    this.#options = options;
     const clock = {
       nowMs: () => systemClock.nowMs() + this.aheadMs,
       wallMs: () => systemClock.wallMs() + this.aheadMs,
@@ -102,7 +99,7 @@ export class ReachHost {
   }
 
   async start(): Promise<void> {
-    if (!this.#options.isEarlierVersion) await this.reach.serve();
+    await this.reach.serve();
     await this.data.handle(ECHO, (channel) => channel.sink(channel.frames()));
     await Promise.all([this.control.start(), this.data.start()]);
     this.reach.start();

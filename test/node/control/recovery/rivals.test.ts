@@ -26,7 +26,7 @@ const [A, B, C] = keys.map((key) => peerIdFromPrivateKey(key).toString()) as [st
 let metadata: MemoryMetadata;
 let nowMs: number;
 /** What each host answers. A host that is not in this map does not answer. */
-let answers: Map<string, Partial<Testimony> | "no such protocol">;
+let answers: Map<string, Partial<Testimony>>;
 let chains: Map<string, SignedCertificate[]>;
 /** The step that a busy host misses. */
 let missed: "giving up" | "chain" | undefined;
@@ -99,7 +99,6 @@ function answerOf(host: string): Custody {
   asked.push(host);
   const answer = answers.get(host);
   if (answer === undefined) throw new Error("no connection");
-  if (answer === "no such protocol") throw Object.assign(new Error(), { code: "NETWORK_NO_PROTOCOL" });
   return { testimony: testimony(host, answer), description: undefined };
 }
 
@@ -262,7 +261,6 @@ test("a domain does not start while a host with a newer generation is silent, bu
 
 test.each([
   ["does not claim it when asked", {}],
-  ["is too old to answer the question", "no such protocol"],
   ["shows no certificate", { claim: { owner: C, generation: 9 } }],
 ] as const)(
   "a false claim does not keep a domain from starting if the host that is said to have it %s",

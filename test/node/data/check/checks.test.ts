@@ -550,14 +550,6 @@ describe("a check", () => {
     expect(readBytes).toBeLessThan(8 * MIB);
   });
 
-  test("reports a host of an earlier release as not checked", async () => {
-    await start({ isOld: ["beta"] });
-    expect(await hosts.checkBeta()).toMatchObject({
-      verdict: "not-checked",
-      problem: expect.stringContaining("0.4.0"),
-    });
-  });
-
   test("gives a member without a copy neither blocks nor sums", async () => {
     await start();
     await hosts.rot(alpha, 3);
@@ -581,7 +573,6 @@ describe("a check", () => {
     const doubts = [{ disk: "root", block: 1, liveSum: 2, otherSum: 3, kind: "conflict" as const }];
     await expect(links.ask("alpha", "doubt", { domain: ID, doubts })).rejects.toThrow("no record");
     await expect(links.ask("beta", "doubts", { domain: ID, doubts: [] })).rejects.toThrow("another owner");
-    await expect(links.ask("alpha", "resend", { ...about, blocks: [1] })).rejects.toThrow("no record");
     await expect(links.ask("beta", "conflict", { domain: ID, how: "accept" })).rejects.toThrow(
       "another owner",
     );

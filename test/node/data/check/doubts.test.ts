@@ -5,9 +5,7 @@ import { join } from "node:path";
 import { afterEach, beforeEach, expect, test } from "vitest";
 import { isFine, obstaclesOf } from "../../../../node/contract/check-words.ts";
 import type { Resolution } from "../../../../node/contract/schemas/checks.ts";
-import { Slice } from "../../../../node/data/check/slice.ts";
 import { BLOCK_SIZE_BYTES as BLOCK } from "../../../../protocol/units.ts";
-import { sumsOf } from "../../../../storage/sums/block-sum.ts";
 import { fillUnknownSums, scan } from "../../../../storage/sums/scan.ts";
 import { flipBit } from "../../../rot.ts";
 import { ID, type PointHost } from "../replication/two-hosts.ts";
@@ -153,29 +151,6 @@ test("a replica that has got a damaged live block counts as damaged, and one wit
   for (const host of [beta, gamma]) await expectDoubted(host, [3]);
   expect(await checksOf(beta).doubted(ID)).toMatchObject({ damagedBytes: 0 });
   expect(await checksOf(gamma).doubted(ID)).toMatchObject({ damagedBytes: BLOCK });
-});
-
-test("the `resend` of a replica of 0.5.0 spreads only proven blocks", async () => {
-  await sumAnew(alpha, "on arrival");
-  await hosts.rot(alpha, 3);
-  await hosts.rot(beta, 4);
-  const links = hosts.linksOf(beta);
-  const { point } = (await alpha.metadata.replications.list(ID))[0]!;
-  const slice = new Slice({ start: 0, count: 256 });
-  slice.add(0, sumsOf(beta.disks()[0]!), 1);
-  const state = { generation: point!.generation - 1, point: point! };
-  await links.ask("alpha", "compare", {
-    domain: ID,
-    disk: "root",
-    state,
-    slice: slice.encode(),
-    regionsMax: 1,
-  });
-  await links.ask("alpha", "resend", { domain: ID, disk: "root", blocks: [3, 4] });
-  await links.close();
-  await hosts.point();
-  expect([byteOf(beta, 3), byteOf(beta, 4), await doubtedOn(alpha)]).toEqual([8, 8, [3]]);
-  expect((await checksOf(alpha).doubted(ID))?.blocks).toMatchObject([{ otherSum: slice.sumOf(3) }]);
 });
 
 test("a conflict that 0.5.0 has left open becomes a doubt when the daemon starts", async () => {

@@ -1,7 +1,6 @@
 import { expect, test } from "vitest";
 import { Forecasts, type ForecastsDeps } from "../../../../node/data/forecast/forecasts.ts";
 import { NO_LOG } from "../../../../node/system/log.ts";
-import { NetworkError } from "../../../../node/transport/errors.ts";
 import { ToldMove } from "../../../../storage/metadata/forecast-repository.ts";
 import { keyOf } from "../../../../storage/metadata/keyspaces.ts";
 import { domainRecord, historyRecord } from "../../../contract/metadata-records.ts";
@@ -81,11 +80,9 @@ test("a link is measured at most once in an hour, also after a restart or for tw
   expect((await forecasts.ofWays(DOMAIN, [WAY]))[0]!.forecast!.restsOn[0]).toContain("100MiB/s measured at");
 });
 
-test("only a host without the measuring protocol is reported as one of an earlier version", async () => {
+test("a measurement that fails is reported with its reason", async () => {
   const failing = (error: Error): Forecasts =>
     host(new MemoryStore(), { measure: () => Promise.reject(error) }).forecasts;
-  const older = new NetworkError({ code: "NETWORK_NO_PROTOCOL", peer: "there", protocol: "/measure" });
-  expect(await failing(older).measureLink("there")).toContain("earlier version");
   expect(await failing(new Error("it was cut")).measureLink("there")).toContain("it was cut");
 });
 

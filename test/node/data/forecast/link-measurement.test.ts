@@ -35,13 +35,6 @@ test("a slow link is measured for two seconds", async () => {
   expect(sent.bytes).toBeLessThan(3 * MIB);
 });
 
-test("the link to a host of an earlier version cannot be measured", async () => {
-  const [here, there] = await twoHosts();
-  await expect(
-    measureLink({ network: here, clock: systemClock }, there.addresses()[0]!),
-  ).rejects.toMatchObject({ code: "NETWORK_NO_PROTOCOL" });
-});
-
 test("a host that sends more than a measurement needs is cut off", async () => {
   const [here, there] = await twoHosts();
   await answerMeasurements(there);

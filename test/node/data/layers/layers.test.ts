@@ -325,10 +325,6 @@ describe.skipIf(!isInstalled("qemu-img"))("a layer", () => {
     expect(layersAt(folderOnBeta(record))).toEqual([]);
   });
 
-  it("is not sent to a host of an earlier version", async () => {
-    expect(await beta.send(await beta.takeOver(overlay("top.qcow2")), "alpha")).toEqual({ kind: "too-old" });
-  });
-
   it("is refused if it names a file of the host, even if the host has it as a raw layer", async () => {
     const path = overlay("naming.qcow2");
     const layer = {

@@ -84,7 +84,6 @@ type Way = {
   finder?: ExtentFinder;
   /** Returns what is sent instead of a frame. */
   pack?: PackFrame;
-  takesLongChunks?: boolean;
   wantsChanges?: (resentBytes: number) => boolean;
 };
 
@@ -106,7 +105,6 @@ export async function send(
     finder = new WasmExtents(),
     pack = async (frame) => frame,
     wantsChanges = () => false,
-    takesLongChunks = false,
   }: Way = {},
 ): Promise<{ arrived: Buffer; sentBytes: number; pagesLeftOut: number }> {
   const hub = new MemoryHub();
@@ -127,7 +125,6 @@ export async function send(
     onLost: () => undefined,
     limiter,
     pages,
-    takesLongChunks: () => takesLongChunks,
     onSent: (_bytes, leftOut) => {
       pagesLeftOut += leftOut;
     },

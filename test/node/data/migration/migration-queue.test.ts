@@ -47,7 +47,7 @@ function end(name: string): void {
   const ended = begun.find(({ place }) => place.record.domain === name)!;
   begun = begun.filter((other) => other !== ended);
   ended.place.settle(() => ({ domain: name }) as HopReport);
-  queue.ended(ended.destination);
+  queue.look();
 }
 
 const atWork = (): string[] => begun.map(({ place }) => place.record.domain);
@@ -80,17 +80,6 @@ describe("if a host has many migrations", () => {
     queue.look();
     await expect.poll(atWork).toEqual(["a", "b", "d"]);
     expect(queue.domains).toEqual(["c"]);
-  });
-
-  test("a migration for which the destination had no room keeps its place, and begins when there is room", async () => {
-    for (const name of ["a", "b", "c"]) await enter(name);
-    const refused = begun.pop()!.place;
-    const { migration } = refused.record;
-    await queue.again(refused);
-    expect(queue.domains).toEqual(["b", "c"]);
-    expect(refused.record.migration).not.toBe(migration);
-    end("a");
-    await expect.poll(atWork).toEqual(["b", "c"]);
   });
 
   test("a waiting migration that is cancelled ends with the reason for its caller", async () => {

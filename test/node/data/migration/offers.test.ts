@@ -40,9 +40,8 @@ function receptionOf(disks: Partial<KnownDisks>): OfferReception {
   return reception;
 }
 
-function offersOf(abilities = ["known-blocks"]): Offers {
+function offersOf(): Offers {
   const offers = new Offers(new RateLimiter({ nowMs: () => 0, wallMs: () => 0 }, []));
-  offers.peerHas(abilities);
   // The first blocks of a migration are always sent without asking the destination whether it has them.
   const first = blocksOf(Buffer.alloc(COUNT * BLOCK));
   for (let sent = 0; sent < 512; sent += COUNT) expect(offers.of(first, SLOW)).toBe(first);
@@ -130,9 +129,8 @@ it("a block is sent if the destination's disk has changed since it was examined"
   expect((await exchange({ offers, reception }, blocksOf(template))).sentBlocks).toBe(COUNT);
 });
 
-it("blocks are not offered to an older host, over a fast link, or if a guest waits for them", () => {
+it("blocks are not offered over a fast link, or if a guest waits for them", () => {
   const message = blocksOf(randomBytes(COUNT * BLOCK));
-  expect(offersOf(["zstd"]).of(message, SLOW)).toBe(message);
   expect(offersOf().of(message, { bytesPerSecond: 125e6 })).toBe(message);
   expect(offersOf().of({ ...message, purpose: "pull" }, SLOW).type).toBe("blocks");
 });

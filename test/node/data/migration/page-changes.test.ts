@@ -141,25 +141,21 @@ describe("a stream with changes", () => {
 
 describe("a long piece of the stream", () => {
   it.each([
-    { takesLongChunks: true, hasChanges: false, bytesMax: LONG_CHUNK_SIZE_MAX },
-    { takesLongChunks: false, hasChanges: false, bytesMax: MEMORY_CHUNK_SIZE_MAX },
-    { takesLongChunks: true, hasChanges: true, bytesMax: MEMORY_CHUNK_SIZE_MAX },
-  ])(
-    "is sent in messages of up to $bytesMax bytes: %o",
-    async ({ takesLongChunks, hasChanges, bytesMax }) => {
-      const pieces = qemuStream(memoriesOf({ passes: 2, changedBytes: PAGE_BYTES }));
-      let longest = 0;
-      const pack: PackFrame = async (frame) => {
-        const message = codec.decodeSource().decode(Buffer.concat(frame))!;
-        if ("data" in message) longest = Math.max(longest, message.data.length);
-        return frame;
-      };
-      const way = { finder: new QemuExtents(), pack, takesLongChunks, wantsChanges: () => hasChanges };
-      expect((await send(pieces, NO_FILE, way)).arrived.equals(Buffer.concat(pieces))).toBe(true);
-      expect(longest).toBeLessThanOrEqual(bytesMax);
-      expect(longest).toBeGreaterThan(bytesMax / 2);
-    },
-  );
+    { hasChanges: false, bytesMax: LONG_CHUNK_SIZE_MAX },
+    { hasChanges: true, bytesMax: MEMORY_CHUNK_SIZE_MAX },
+  ])("is sent in messages of up to $bytesMax bytes: %o", async ({ hasChanges, bytesMax }) => {
+    const pieces = qemuStream(memoriesOf({ passes: 2, changedBytes: PAGE_BYTES }));
+    let longest = 0;
+    const pack: PackFrame = async (frame) => {
+      const message = codec.decodeSource().decode(Buffer.concat(frame))!;
+      if ("data" in message) longest = Math.max(longest, message.data.length);
+      return frame;
+    };
+    const way = { finder: new QemuExtents(), pack, wantsChanges: () => hasChanges };
+    expect((await send(pieces, NO_FILE, way)).arrived.equals(Buffer.concat(pieces))).toBe(true);
+    expect(longest).toBeLessThanOrEqual(bytesMax);
+    expect(longest).toBeGreaterThan(bytesMax / 2);
+  });
 });
 
 describe("the cache", () => {

@@ -63,37 +63,33 @@ it("compressed messages arrive as they were sent, also if an urgent one overtake
   source.end(new Error("done"));
 });
 
-it.each([false, true])(
-  "a session ends if data was written over before it was sent (sparse sums: %s)",
-  async (isSparse) => {
-    const [here, there] = await channels();
-    const data = randomBytes(200_000);
-    const source = new Session(
-      here,
-      { received: () => undefined, lost: () => undefined },
-      {
-        decoder: codec.decodeDestination(),
-        hasSparseSums: () => isSparse,
-        pack: async (frame) => {
-          data.fill(0, 100_000, 101_000);
-          return frame;
-        },
+it("a session ends if data was written over before it was sent", async () => {
+  const [here, there] = await channels();
+  const data = randomBytes(200_000);
+  const source = new Session(
+    here,
+    { received: () => undefined, lost: () => undefined },
+    {
+      decoder: codec.decodeDestination(),
+      pack: async (frame) => {
+        data.fill(0, 100_000, 101_000);
+        return frame;
       },
-    );
-    const lost = vi.fn();
-    const destination = new Session<SourceMessage>(
-      there,
-      { received: () => expect.unreachable(), lost },
-      { decoder: codec.decodeSource() },
-    );
-    source.sendLater(async () => ({ type: "memory", offset: 0, data }), "bulk");
-    await destination.read();
-    expect(lost).toHaveBeenCalledExactlyOnceWith(
-      expect.objectContaining({ detail: { code: "PROTOCOL_BAD_CHECKSUM", message: "memory" } }),
-    );
-    source.end(new Error("done"));
-  },
-);
+    },
+  );
+  const lost = vi.fn();
+  const destination = new Session<SourceMessage>(
+    there,
+    { received: () => expect.unreachable(), lost },
+    { decoder: codec.decodeSource() },
+  );
+  source.sendLater(async () => ({ type: "memory", offset: 0, data }), "bulk");
+  await destination.read();
+  expect(lost).toHaveBeenCalledExactlyOnceWith(
+    expect.objectContaining({ detail: { code: "PROTOCOL_BAD_CHECKSUM", message: "memory" } }),
+  );
+  source.end(new Error("done"));
+});
 
 it("who compresses a frame learns how long it took to read", async () => {
   const [here] = await channels();

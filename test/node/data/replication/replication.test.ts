@@ -154,13 +154,8 @@ test("after `--off` no more points come, also after a restart", async () => {
   expect(await hosts.alpha.metadata.replications.list()).toMatchObject([{ host: "beta" }]);
 });
 
-test("a host with an earlier version is refused by name, and so is the domain's own", async () => {
-  await hosts.startOldBeta();
+test("the domain's own host cannot keep its replica", async () => {
   replication = newReplication();
-  const error = await protect(20).catch((thrown: unknown) => thrown);
-  expect(error).toMatchObject({ code: "PROTECTION_REFUSED" });
-  expect(`${error}`).toContain("beta cannot keep a replica of web: it runs an earlier version of Sojourn");
-  expect(replication.look(ID)).toEqual([]);
   await expect(replication.protect("web", { host: "alpha", name: "alpha", everyMs: 20 })).rejects.toThrow(
     "name another host",
   );

@@ -102,13 +102,6 @@ export class TwoHosts {
     await this.beta.network.start();
   }
 
-  /** Beta's next daemon is one that knows nothing of points. */
-  async startOldBeta(): Promise<void> {
-    await this.points.stop();
-    this.#hub.leave("beta");
-    await this.#hub.join("beta").start();
-  }
-
   #host(name: string, contents?: Contents): PointHost {
     return new PointHost(name, {
       dataDir: join(this.folder, name),

@@ -12,7 +12,6 @@ import { RateLimiter } from "../../../../node/data/transfer/rate-limiter.ts";
 import { systemClock } from "../../../../node/system/clock.ts";
 import { type CloseLater, closing } from "../../../../node/system/closing.ts";
 import type { Connection, Network } from "../../../../node/transport/network.ts";
-import { RESTORE_PROTOCOL } from "../../../../protocol/limits.ts";
 import { THREAD_BYTES_MIN } from "../../../../storage/blocks/hashing.ts";
 import type { MemoryConnection } from "../../transport/memory-network.ts";
 import { ID, TwoHosts } from "../replication/two-hosts.ts";
@@ -45,42 +44,23 @@ async function open(
   );
 }
 
-/** Drops the fields of requests that earlier versions neither send nor read. */
-const earlierVersion: Pick<Network, "dial"> = {
-  dial: async (address) => {
-    const connection = await hosts.alpha.network.dial(address);
-    const channel = await connection.open(RESTORE_PROTOCOL);
-    const send = channel.send.bind(channel);
-    channel.send = (frame) => {
-      const request = { ...JSON.parse(frame.toString()), compress: undefined, bytesPerSecond: undefined };
-      return send(Buffer.from(JSON.stringify(request)));
-    };
-    connection.open = async () => channel;
-    return connection;
-  },
-};
-
 function connection(): Connection {
   return hosts.alpha.network.connections().at(-1)!;
 }
 
-test.each([
-  ["compressed", {}, true],
-  ["as it is with an earlier version", { network: earlierVersion }, false],
-])("a point travels %s, and within the rate limit", (_how, options, isCompressed) =>
+test("a point travels compressed, and within the rate limit", () =>
   closing(async (later) => {
     const [wanted] = hosts.alpha.disks();
-    const bytesPerSecond = isCompressed ? 8 << 10 : 1 << 20;
-    const source = await open(later, "3.1", { ...options, bytesPerSecond });
+    const bytesPerSecond = 8 << 10;
+    const source = await open(later, "3.1", { bytesPerSecond });
     const [beganMs, before] = [performance.now(), connection().bytesReceived()];
     for (const packed of await Promise.all([source.read(0, 0), source.read(0, 0), source.read(0, 0)]))
       expect(wanted!.equals(unpackPiece(packed, wanted!.length, undefined))).toBe(true);
     const bytes = connection().bytesReceived() - before;
-    expect(bytes < 64 << 10).toBe(isCompressed);
+    expect(bytes).toBeLessThan(64 << 10);
     // A busy machine only lowers the rate. The factor allows for the limiter's burst.
     expect((bytes * 1000) / (performance.now() - beganMs)).toBeLessThan(2 * bytesPerSecond);
-  }),
-);
+  }));
 
 test("a stalled connection is replaced, and keeps the point pinned until then", () =>
   closing(async (later) => {

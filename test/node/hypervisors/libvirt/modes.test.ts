@@ -91,25 +91,6 @@ describe("the UEFI variables and the TPM of an arriving VM", () => {
   });
 });
 
-describe("folders that an earlier release has left closed", () => {
-  it("are opened, and no others", async () => {
-    const closed = [`${QEMU}/nvram`, TPMS, `${TPMS}/${UUID}`];
-    makeFolders(...closed, `${TPMS}/${UUID}/tpm2`, `${TPMS}/other`, "/srv/private");
-    chmodSync(join(host.root, TPMS, "other"), 0o750);
-    symlinkSync(join(host.root, "srv/private"), join(host.root, TPMS, "link"));
-    // Sojourn has not written here yet, so the modes are the administrator's.
-    expect(host.states.reopenFolders()).toEqual([]);
-    await host.states.write(UUID, STATE);
-    expect(host.states.reopenFolders()).toEqual(closed.map((path) => join(host.root, path)));
-    expect(closed.map(modeOf)).toEqual(["711", "711", "711"]);
-    expect([`${TPMS}/${UUID}/tpm2`, `${TPMS}/other`, "/srv/private"].map(modeOf)).toEqual([
-      "700",
-      "750",
-      "700",
-    ]);
-  });
-});
-
 describe("the sockets for a VM's QEMU", () => {
   function socketsOf(name: string, serve?: ServeExports): LibvirtSockets {
     host.put("answers/domid", "3\n");

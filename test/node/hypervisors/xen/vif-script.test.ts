@@ -3,13 +3,7 @@ import { chmodSync, existsSync, mkdirSync, mkdtempSync, readFileSync, rmSync, wr
 import { tmpdir } from "node:os";
 import { dirname, join } from "node:path";
 import { afterEach, beforeEach, describe, expect, test } from "vitest";
-import {
-  installVifScript,
-  vifScriptEntry,
-  withTheirScript,
-} from "../../../../node/hypervisors/xen/vif-script.ts";
-import { XlStreamReader } from "../../../../node/hypervisors/xen/xl-stream.ts";
-import { xlStream } from "./xl-streams.ts";
+import { installVifScript, vifScriptEntry } from "../../../../node/hypervisors/xen/vif-script.ts";
 
 const BACKEND = "/local/domain/0/backend/vif/7/0";
 
@@ -67,27 +61,3 @@ test("the script is not used where somebody has changed Xen's own scripts", () =
   expect(installVifScript(join(folder, "nowhere"))).toBeUndefined();
   expect(existsSync(join(folder, "nowhere"))).toBe(false);
 });
-
-test.each([1, 47, 100, 1 << 20])(
-  "a domain that leaves takes along the name of Xen's own script, which each host has (pieces of %i bytes)",
-  async (size) => {
-    const config = `{"c_info":{},"nics":[{"script":"/etc/xen/scripts/vif-sojourn"},{"script":"vif-sojourn"}]}`;
-    const pageOf = () => Buffer.alloc(4096, 'the guest has "vif-sojourn", too ');
-    const stream = xlStream({ passes: [[[0, 1, 2]]], config, pageOf });
-    async function* pieces() {
-      for (let at = 0; at < stream.length; at += size) yield stream.subarray(at, at + size);
-    }
-    const sent: Uint8Array[] = [];
-    for await (const piece of withTheirScript(pieces())) sent.push(piece);
-    const whole = Buffer.concat(sent);
-    const reader = new XlStreamReader();
-    reader.push(whole);
-    expect(reader.isWhole).toBe(true);
-    const { text, end } = reader.config!;
-    expect(JSON.parse(text.replace("\0", "")).nics).toEqual([
-      { script: "/etc/xen/scripts/vif-bridge" },
-      { script: "vif-bridge" },
-    ]);
-    expect(whole.subarray(end).equals(stream.subarray(end))).toBe(true);
-  },
-);

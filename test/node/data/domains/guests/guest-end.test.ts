@@ -89,11 +89,10 @@ test.each(["the start-up check", "a report of its end"])(
   },
 );
 
-test("a guest has not ended while it is silent or reboots", async () => {
+test("a guest has not ended while it is silent", async () => {
   const after = (...statuses: DomainStatus[]) =>
     hasGuestEnded({ status: async () => statuses.shift()! }, "web");
   const silent = { state: "crashed", isSilent: true } as const;
   expect(await after(silent, { state: "crashed" })).toBe(true);
   expect(await after(silent, { state: "running" })).toBe(false);
-  expect(await after({ state: "shutoff", isRebooting: true })).toBe(false);
 });

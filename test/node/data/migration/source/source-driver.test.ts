@@ -139,18 +139,13 @@ it("a guest that reads much at the destination does not stop the pushes of the o
   await within("more blocks are pushed", hasMore.promise, 20_000);
 });
 
-it.each([
-  ["an older host", undefined, 0],
-  ["a host without sparse sums", ["zstd"], 0],
-  ["a host that knows sparse sums", ["zstd", "sparse-sums"], SPARSE],
-])("blocks have the checksum that the destination knows: %s", async (_name, abilities, expected) => {
+it("blocks have a sparse checksum", async () => {
   const flags = Promise.withResolvers<number>();
   await startPushing(async (channel) => {
     const decoder = codec.decodeSource();
     decoder.setVbds([SIZE_BYTES]);
     const send = async (message: DestinationMessage): Promise<void> =>
       channel.send(codec.encode(message)[0]!);
-    if (abilities !== undefined) await send({ type: "abilities", names: abilities });
     for await (const frame of channel.frames()) {
       const message = decoder.decode(frame);
       if (message?.type === "handover") {
@@ -160,7 +155,7 @@ it.each([
       }
     }
   });
-  expect(await within("blocks are pushed", flags.promise, 20_000)).toBe(expected);
+  expect(await within("blocks are pushed", flags.promise, 20_000)).toBe(SPARSE);
 });
 
 /** Returns a source's state before it has sent the first block of its disk. */

@@ -55,7 +55,6 @@ test("wide blocks are refused in post-copy, and beyond their limit", () => {
 
 test("wide blocks are not offered, even if the link has become slow", () => {
   const offers = new Offers(new RateLimiter(systemClock, [{ bytesPerSecond: MIB }]));
-  offers.peerHas(["known-blocks"]);
   for (let count = 0; count < 6; count++) expect(offers.of(BLOCKS, undefined).type).toBe("blocks");
 });
 
