@@ -96,6 +96,10 @@ export const DIGESTS_PER_MESSAGE_MAX = 4096;
 /** The size of a kept page's tag, and of the key with which tags are made. */
 export const PAGE_TAG_SIZE_BYTES = 16;
 export const TAGS_PER_MESSAGE_MAX = 1024;
+/** The size of the key to a file of kept memory. */
+export const MEMORY_KEY_SIZE_BYTES = 32;
+/** A VM has the keys of at most this many hosts: those that it has left last. */
+export const MEMORY_KEYS_MAX = 64;
 /** A destination tags at most this many pages ahead of the memory stream: twice what the source may have in flight. */
 export const TAGGED_PAGES_MAX = 8192;
 

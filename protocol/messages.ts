@@ -227,6 +227,11 @@ export type SourceMessage =
    */
   | { type: "ask-tags"; key: Uint8Array }
   /**
+   * The keys to the memory that the VM's earlier hosts and the source have kept, the oldest first. Replaces the last such
+   * message. Sent only to a destination with the ability `memory-keys`. No state machine gets this message.
+   */
+  | { type: "memory-keys"; keys: readonly MemoryKey[] }
+  /**
    * Like `memory`, but without `pages`, which the destination has kept. `data` has all other bytes. `sum` is the CRC-32 of
    * the whole part of the stream.
    */
@@ -245,6 +250,9 @@ export type SourceMessage =
       data: Uint8Array;
     };
 
+/** The key to the file in which `host` keeps the VM's memory. */
+export type MemoryKey = { host: HostId; key: Uint8Array };
+
 /** `place`: the page's offset in this part of the memory stream. `number`: its address, in pages of 4 KiB. */
 export type KeptPage = { place: number; number: number };
 
@@ -261,6 +269,7 @@ export type Ability =
   | "zstd-long"
   | "known-blocks"
   | "page-tags"
+  | "memory-keys"
   | "page-changes"
   | `page-banks-${number}`
   | "long-chunks"

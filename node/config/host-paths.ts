@@ -56,8 +56,10 @@ export type HostPaths = {
    * point.
    */
   undoLog(domain: string, vbd: string, name: string): string;
-  /** The file with the memory of a VM that has left this host. */
+  /** The file with the encrypted memory of a VM that has left this host. */
   keptMemory(domain: string): string;
+  /** The file in which 0.6.0 kept that memory, unencrypted. The daemon deletes it when it starts. */
+  plainKeptMemory(domain: string): string;
   /** The file that records which VM settings each replica's host last accepted. */
   acceptedSettings(domain: string): string;
   /** The file that records which hosts the operator chose for the VM's replicas. */
@@ -102,7 +104,8 @@ export function hostPaths(dataDir: string): HostPaths {
     presenceLog: (domain, vbd) => join(domainFolder(domain), `${vbd}.missing`),
     asideFile: (domain, vbd) => join(domainFolder(domain), `${vbd}.cut`),
     undoLog: (domain, vbd, name) => join(domainFolder(domain), `${vbd}.undo-${name}`),
-    keptMemory: (domain) => join(domainFolder(domain), "memory.kept"),
+    keptMemory: (domain) => join(domainFolder(domain), "memory.encrypted"),
+    plainKeptMemory: (domain) => join(domainFolder(domain), "memory.kept"),
     acceptedSettings: (domain) => join(domainFolder(domain), "accepted-settings.json"),
     replicaChoices: (domain) => join(domainFolder(domain), "replica-choices.json"),
     lacks: (domain) => join(domainFolder(domain), "replicas-lack.json"),

@@ -142,6 +142,7 @@ function buildHost(host: DataHost): HostDeps {
     dispensableBytes: () => keptMemory.bytes(),
   });
   const keptMemory: KeptMemory = new KeptMemory({
+    self,
     paths,
     log,
     control,
@@ -336,7 +337,7 @@ export async function startParts(deps: DataParts): Promise<void> {
   await listenForGuests(exported, paths);
   await resumeVolumes(deps);
   await replication.lacking.resume();
-  await keptMemory.giveWay();
+  await keptMemory.start();
   await refuseGuestsLeftBehind(deps);
   await deps.lanes.serve(network);
   await migrations.serve();

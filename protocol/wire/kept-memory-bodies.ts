@@ -1,11 +1,18 @@
 /** Encodes and decodes the messages about memory that the destination has kept. Page numbers are sent as gaps. */
 
 import { assert } from "../errors.ts";
-import { LONG_CHUNK_SIZE_MAX, PAGE_TAG_SIZE_BYTES, TAGS_PER_MESSAGE_MAX } from "../limits.ts";
+import {
+  LONG_CHUNK_SIZE_MAX,
+  MEMORY_KEY_SIZE_BYTES,
+  MEMORY_KEYS_MAX,
+  PAGE_TAG_SIZE_BYTES,
+  TAGS_PER_MESSAGE_MAX,
+} from "../limits.ts";
 import type { DestinationMessage, KeptPage, SourceMessage } from "../messages.ts";
 import { BLOCK_SIZE_BYTES as PAGE_BYTES } from "../units.ts";
 import type { FieldReader } from "./fields.ts";
 import type { MessageBody } from "./message-body.ts";
+import { ID_LENGTH_MAX } from "./shared-fields.ts";
 
 /** Enough for 4 PiB of addresses. A page's offset in a file stays a safe integer. */
 const PAGE_NUMBER_MAX = 2 ** 40;
@@ -20,6 +27,33 @@ export const ASK_TAGS_BODY: MessageBody<Extract<SourceMessage, { type: "ask-tags
     type: "ask-tags",
     key: from.rest("key", { min: PAGE_TAG_SIZE_BYTES, max: PAGE_TAG_SIZE_BYTES }),
   }),
+};
+
+export const MEMORY_KEYS_BODY: MessageBody<Extract<SourceMessage, { type: "memory-keys" }>> = {
+  number: 0x8034,
+  write({ keys }, to) {
+    assert(keys.length <= MEMORY_KEYS_MAX, "too many keys");
+    to.integer(keys.length);
+    const all = new Uint8Array(keys.length * MEMORY_KEY_SIZE_BYTES);
+    for (const [index, { host, key }] of keys.entries()) {
+      assert(key.length === MEMORY_KEY_SIZE_BYTES, "a key of another length");
+      to.name(host, ID_LENGTH_MAX);
+      all.set(key, index * MEMORY_KEY_SIZE_BYTES);
+    }
+    return all;
+  },
+  read(from) {
+    const count = from.integer("keys", { min: 1, max: MEMORY_KEYS_MAX });
+    const hosts = Array.from({ length: count }, () => from.name("host", ID_LENGTH_MAX));
+    const length = count * MEMORY_KEY_SIZE_BYTES;
+    const all = from.rest("keys", { min: length, max: length });
+    // Copy the keys: they outlive the frame.
+    const keys = hosts.map((host, index) => ({
+      host,
+      key: Uint8Array.from(all.subarray(index * MEMORY_KEY_SIZE_BYTES, (index + 1) * MEMORY_KEY_SIZE_BYTES)),
+    }));
+    return { type: "memory-keys", keys };
+  },
 };
 
 export const PAGE_TAGS_BODY: MessageBody<Extract<DestinationMessage, { type: "page-tags" }>> = {

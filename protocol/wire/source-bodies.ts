@@ -23,7 +23,12 @@ import type {
 } from "../messages.ts";
 import { type BlockRun, byteRangeOf } from "../units.ts";
 import { blocksOf, type FieldReader, type FieldWriter, haveSizes, type VbdShape } from "./fields.ts";
-import { ASK_TAGS_BODY, MEMORY_KEPT_BODY, MEMORY_REACHED_BODY } from "./kept-memory-bodies.ts";
+import {
+  ASK_TAGS_BODY,
+  MEMORY_KEPT_BODY,
+  MEMORY_KEYS_BODY,
+  MEMORY_REACHED_BODY,
+} from "./kept-memory-bodies.ts";
 import { MEMORY_CHANGES_BODY } from "./memory-changes-body.ts";
 import type { MessageBodies } from "./message-body.ts";
 import { FIELD, plainBody } from "./plain-body.ts";
@@ -246,6 +251,7 @@ export const SOURCE_BODIES: MessageBodies<SourceMessage> = {
   "guest-state": plainBody("guest-state", 0x8028, { isPaused: FIELD.flag }),
   "drop-points": plainBody("drop-points", 0x8014, {}),
   "ask-tags": ASK_TAGS_BODY,
+  "memory-keys": MEMORY_KEYS_BODY,
   "memory-kept": MEMORY_KEPT_BODY,
   "memory-reached": MEMORY_REACHED_BODY,
   "memory-changes": MEMORY_CHANGES_BODY,

@@ -162,6 +162,15 @@ export const EXAMPLES = {
       ],
     },
   ],
+  "memory-keys": [
+    {
+      type: "memory-keys",
+      keys: [
+        { host: "A", key: bytes(32) },
+        { host: "B", key: bytes(32) },
+      ],
+    },
+  ],
   "ask-tags": [{ type: "ask-tags", key: bytes(16) }],
   "memory-kept": [
     {

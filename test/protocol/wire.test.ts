@@ -85,6 +85,7 @@ describe("messages of the migration protocol", () => {
       SOURCE_BODIES.lacks.number,
       SOURCE_BODIES.exported.number,
       SOURCE_BODIES["guest-state"].number,
+      SOURCE_BODIES["memory-keys"].number,
       DESTINATION_BODIES["held-up"].number,
       DESTINATION_BODIES.abilities.number,
       DESTINATION_BODIES["copy-point"].number,

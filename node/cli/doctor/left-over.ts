@@ -17,7 +17,7 @@ export async function examineLeftOver(socketPath: string): Promise<Finding[]> {
     const client = await ControlClient.connect({ socketPath, signal: AbortSignal.timeout(RUN_TIMEOUT_MS) });
     const listed = await client.call("left-over", {}).finally(() => client.close());
     // Kept memory is no problem: `examineKeptMemory` reports it.
-    const files = listed.filter(({ path }) => !path.endsWith("/memory.kept"));
+    const files = listed.filter(({ path }) => !path.endsWith("/memory.encrypted"));
     if (files.length === 0) return [];
     const bytes = files.reduce((sum, file) => sum + file.bytes, 0);
     const names = [...new Set(files.map(({ name }) => name))].join(", ");

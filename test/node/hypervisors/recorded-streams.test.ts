@@ -12,7 +12,7 @@ import { QemuExtents } from "../../../node/hypervisors/qemu/stream-extents.ts";
 import { FrameReader, frameHead, PageFrames } from "../../../node/hypervisors/stream-frames.ts";
 import { XenExtents } from "../../../node/hypervisors/xen/stream-extents.ts";
 import { XlStreamReader } from "../../../node/hypervisors/xen/xl-stream.ts";
-import { packLong, send } from "../data/migration/memory-way.ts";
+import { encrypted, packLong, send } from "../data/migration/memory-way.ts";
 import { contentsOf, PAGE_BYTES, recordedQemuStream, recordedXlStream } from "./recorded-streams.ts";
 
 /** The figures that make-recorded-stream.ts printed when it made each stream. */
@@ -116,7 +116,7 @@ function keep(frames: readonly Buffer[], file: string, finder: ExtentFinder): nu
   const whole = Buffer.concat(frames);
   const descriptor = openSync(file, "w");
   for (const { offset, length, address } of extents.toReversed())
-    writeSync(descriptor, whole, offset, length, address);
+    writeSync(descriptor, encrypted(whole.subarray(offset, offset + length), address), 0, length, address);
   closeSync(descriptor);
   return new Set(extents.map(({ address }) => address)).size;
 }

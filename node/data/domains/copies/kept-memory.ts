@@ -4,18 +4,23 @@
  * and the source then sends more. Together they never take more space than they leave spare.
  *
  * A file has the guest's memory at the addresses that the hypervisor's `ExtentFinder` returns. The memory may contain
- * passwords and keys, so only the daemon's user can read the files.
+ * passwords and keys, so each file is encrypted with a random key, which leaves with the VM. The host that runs a VM
+ * holds the keys to its files on other hosts, and never writes them to a disk.
  */
 
+import { randomBytes } from "node:crypto";
 import { existsSync } from "node:fs";
 import { type FileHandle, open, readdir, rm, stat, truncate } from "node:fs/promises";
 import { setImmediate } from "node:timers/promises";
 import { messageOf } from "../../../../protocol/errors.ts";
+import { MEMORY_KEY_SIZE_BYTES, MEMORY_KEYS_MAX } from "../../../../protocol/limits.ts";
+import type { MemoryKey } from "../../../../protocol/messages.ts";
 import { linuxCalls } from "../../../../storage/files/linux.ts";
 import { spaceOfFile } from "../../../../storage/files/path-size.ts";
 import { type HostPaths, makeDomainFolder } from "../../../config/host-paths.ts";
 import type { ControlSide } from "../../../ipc/control-side.ts";
 import type { Log } from "../../../system/log.ts";
+import { encrypt } from "./memory-cipher.ts";
 
 /**
  * A hypervisor may put a part of the guest's memory after a gap, as xen does for devices below 4 GiB, and adds memory
@@ -34,7 +39,20 @@ const WRITE_BEHIND_BYTES = 16 << 20;
 /** With less room than this, no memory is kept. */
 const ROOM_BYTES_MIN = 1 << 20;
 
+/** A file of kept memory, and the key that has come back with its VM. */
+export type KeptFile = { path: string; key: Uint8Array };
+
+export type MemoryArrival = {
+  /** Holds the keys that the VM brings, in place of those that it has brought before. */
+  takeKeys(keys: readonly MemoryKey[]): void;
+  /** Returns undefined if there is no file, if the VM has not brought its key, or if the source may not use it. */
+  file(): Promise<KeptFile | undefined>;
+  /** Call this when the VM runs here. Keeps the other hosts' keys, and deletes the outdated file. Never rejects. */
+  arrived(): Promise<void>;
+};
+
 export type KeptMemoryDeps = {
+  self: string;
   paths: HostPaths;
   log: Log;
   control: Pick<ControlSide, "doubtOfArrival" | "isInMaintenance">;
@@ -48,9 +66,31 @@ export type KeptMemoryDeps = {
 
 export class KeptMemory {
   readonly #deps: KeptMemoryDeps;
+  /** For each VM that runs here, the keys to its files on other hosts. */
+  readonly #keys = new Map<string, readonly MemoryKey[]>();
 
   constructor(deps: KeptMemoryDeps) {
     this.#deps = deps;
+  }
+
+  /** Deletes unencrypted files, and those that exceed the limit. Never rejects. */
+  async start(): Promise<void> {
+    for (const domain of await this.#domains()) {
+      const path = this.#deps.paths.plainKeptMemory(domain);
+      if (existsSync(path)) await this.#remove(path);
+    }
+    await this.giveWay();
+  }
+
+  /** Returns the keys that leave with the VM. `file`: the one that this host is writing. */
+  keysFor(domain: string, file?: MemoryFile): readonly MemoryKey[] {
+    const own = file?.key === undefined ? [] : [{ host: this.#deps.self, key: file.key }];
+    return [...(this.#keys.get(domain) ?? []), ...own].slice(-MEMORY_KEYS_MAX);
+  }
+
+  /** Call this when the VM runs on another host. */
+  left(domain: string): void {
+    this.#keys.delete(domain);
   }
 
   /** Whether the VMs that leave now are expected back soon. */
@@ -81,15 +121,27 @@ export class KeptMemory {
     }
   }
 
-  /**
-   * Returns the path of the file with the memory of a VM that comes back; undefined if there is none. The source is
-   * told tags of the pages in it, so it must have proved that it owns the VM.
-   */
-  async fileFor(source: { owner: string; generation: number }, domain: string): Promise<string | undefined> {
-    const path = this.#fileOf(domain);
-    if (path === undefined) return undefined;
-    const doubt = await this.#deps.control.doubtOfArrival(domain, source);
-    return doubt === undefined ? path : undefined;
+  /** Call this for each migration to this host. */
+  arrivalOf(domain: string, source: { owner: string; generation: number }): MemoryArrival {
+    const { self, control } = this.#deps;
+    let brought: readonly MemoryKey[] = [];
+    return {
+      takeKeys: (keys) => {
+        brought = keys;
+      },
+      file: async () => {
+        const [path, key] = [this.#fileOf(domain), brought.find(({ host }) => host === self)?.key];
+        if (path === undefined || key === undefined) return undefined;
+        // The source is told tags of the file's pages, so it must have proved that it owns the VM.
+        return (await control.doubtOfArrival(domain, source)) === undefined ? { path, key } : undefined;
+      },
+      arrived: () => {
+        const others = brought.filter(({ host }) => host !== self);
+        if (others.length > 0) this.#keys.set(domain, others);
+        else this.#keys.delete(domain);
+        return this.forget(domain);
+      },
+    };
   }
 
   /** Deletes the file with the VM's memory. Never rejects. */
@@ -125,11 +177,13 @@ export class KeptMemory {
     return bytesOf(await this.#files());
   }
 
-  /** Deletes the memory of VMs that were removed since they left this host. Never rejects. */
+  /** Deletes the memory and the keys of VMs that were removed, on whichever host. Never rejects. */
   async forgetRemoved(): Promise<void> {
-    for (const domain of await this.#domains()) {
-      if (this.#fileOf(domain) === undefined) continue;
-      if (await this.#deps.isRemoved(domain).catch(() => false)) await this.forget(domain);
+    const withFiles = (await this.#domains()).filter((domain) => this.#fileOf(domain) !== undefined);
+    for (const domain of new Set([...withFiles, ...this.#keys.keys()])) {
+      if (!(await this.#deps.isRemoved(domain).catch(() => false))) continue;
+      this.left(domain);
+      await this.forget(domain);
     }
   }
 
@@ -179,6 +233,9 @@ function bytesOf(files: readonly { bytes: number }[]): number {
 export class MemoryFile {
   readonly #file: FileHandle;
   readonly #sizeMax: number;
+  #key: Buffer | undefined = randomBytes(MEMORY_KEY_SIZE_BYTES);
+  /** The address after the last one that was written. */
+  #reached = 0;
   /** The bytes that wait, in a ring. It holds those from the `#first` to the `#end` that were ever put in. */
   readonly #ring = Buffer.allocUnsafeSlow(WAITING_BYTES_MAX);
   #first = 0;
@@ -195,11 +252,20 @@ export class MemoryFile {
     this.#sizeMax = sizeMax;
   }
 
-  /** Copies this part of the memory, and writes it soon. */
+  /** The key to the file; undefined after `close`. */
+  get key(): Uint8Array | undefined {
+    return this.#key;
+  }
+
+  /**
+   * Copies this part of the memory, and writes it soon. Drops it if it begins before the end of the last part: two
+   * contents at one address would be encrypted alike.
+   */
   write(address: number, bytes: Uint8Array): void {
     const isTooMuch =
       this.#end - this.#first + bytes.length > WAITING_BYTES_MAX || address + bytes.length > this.#sizeMax;
-    if (this.#isClosed || isTooMuch) return;
+    if (this.#isClosed || isTooMuch || address < this.#reached) return;
+    this.#reached = address + bytes.length;
     for (let from = 0, length = 0; from < bytes.length; from += length) {
       const at = this.#end % WAITING_BYTES_MAX;
       length = Math.min(bytes.length - from, WAITING_BYTES_MAX - at);
@@ -216,10 +282,12 @@ export class MemoryFile {
     });
   }
 
-  /** Resolves when all memory is written. Idempotent. */
+  /** Resolves when all memory is written, and the key is erased. Idempotent. */
   async close(): Promise<void> {
     this.#isClosed = true;
     await this.#writing;
+    this.#key?.fill(0);
+    this.#key = undefined;
     // Free the ring now: only a full garbage collection would, and a drain would pile up one for each VM.
     if (!this.#ring.buffer.detached) this.#ring.buffer.transfer(0);
     await this.#writingBehind;
@@ -230,7 +298,9 @@ export class MemoryFile {
     // Let the other pages of the hypervisor's frame join the first one.
     await setImmediate();
     for (let run = this.#runs.shift(); run !== undefined; run = this.#runs.shift()) {
-      await this.#file.write(this.#ring, this.#first % WAITING_BYTES_MAX, run.length, run.address);
+      const from = this.#first % WAITING_BYTES_MAX;
+      encrypt(this.#key!, run.address, this.#ring.subarray(from, from + run.length));
+      await this.#file.write(this.#ring, from, run.length, run.address);
       this.#first += run.length;
       this.#writeBehind(run.length);
       if ((await this.#file.stat()).nlink > 0) continue;

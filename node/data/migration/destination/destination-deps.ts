@@ -29,6 +29,7 @@ import type { FaultPoints } from "../../../errors/fault-points.ts";
 import type { IncomingMemory } from "../../../hypervisors/hypervisor.ts";
 import type { Log } from "../../../system/log.ts";
 import type { Copies } from "../../attachment/attachment.ts";
+import type { MemoryArrival } from "../../domains/copies/kept-memory.ts";
 import type { MachineDriver } from "../machine-driver.ts";
 import type { KnownDisks } from "./offer-reception.ts";
 
@@ -71,11 +72,7 @@ export type DestinationDeps = {
   /** This host's other disks. The source sends hashes first, and blocks that are found here need not be sent. */
   knownDisks(): Promise<KnownDisks>;
   /** The memory that the VM had when it last ran here, if this host has kept it. */
-  keptMemory: {
-    /** Returns the path of the file; undefined if there is none, or if the source may not use it. */
-    file(): Promise<string | undefined>;
-    forget(): Promise<void>;
-  };
+  keptMemory: MemoryArrival;
   /** Resolves when the journal record is durable, with the ownership, log and replica labels that belong to it. */
   persist(record: DestinationRecord, prepared: PreparedState | undefined): Promise<void>;
   /**

@@ -171,6 +171,7 @@ export class DestinationDriver {
     }
     if (message.type === "guest-state")
       return this.state.phase === "receiving" ? this.#deps.keepPause?.(message.isPaused) : undefined;
+    if (message.type === "memory-keys") return this.#deps.keptMemory.takeKeys(message.keys);
     if (message.type === "exported") return this.#deps.noteExport?.();
     if (message.type === "lacks") return this.#deps.keepLacks?.(message.lacks);
     if (message.type === "offer" || message.type === "ask-tags") {
@@ -247,9 +248,10 @@ export class DestinationDriver {
     await this.#staging.takeBack();
   }
 
-  /** Closes the files in which this host looks up offered blocks and kept memory pages. */
+  /** Closes the files in which this host looks up offered blocks and kept memory pages, and drops the keys. */
   async #closeKnown(): Promise<void> {
     this.#keptPages.close();
+    this.#deps.keptMemory.takeKeys([]);
     await this.#offers.close();
   }
 

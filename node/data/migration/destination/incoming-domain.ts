@@ -122,10 +122,7 @@ export class DomainReception {
     this.#incoming = incoming;
     this.isPaused = incoming.state === "suspended";
     const { domain, generation, source } = incoming;
-    this.keptMemory = {
-      file: () => deps.keptMemory.fileFor({ owner: source, generation }, domain.id),
-      forget: () => deps.keptMemory.forget(domain.id),
-    };
+    this.keptMemory = deps.keptMemory.arrivalOf(domain.id, { owner: source, generation });
   }
 
   /** True if the VM has no guest. Then only its disks and its definition arrive, and it stays off. */

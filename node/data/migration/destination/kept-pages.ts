@@ -8,6 +8,7 @@ import { LONG_CHUNK_SIZE_MAX } from "../../../../protocol/limits.ts";
 import type { SourceMessage } from "../../../../protocol/messages.ts";
 import { BLOCK_SIZE_BYTES as PAGE_BYTES } from "../../../../protocol/units.ts";
 import { crc32 } from "../../../../storage/sums/block-sum.ts";
+import type { KeptFile } from "../../domains/copies/kept-memory.ts";
 import { crashIfOurs } from "../machine-driver.ts";
 import { taggerFor } from "../page-tag.ts";
 import { KeptReader } from "./kept-reader.ts";
@@ -21,15 +22,15 @@ const HEAD_START_MS = 1_000;
 type Reading = { window?: KeptWindow | undefined; wake?(): void };
 
 export class KeptPages {
-  readonly #file: () => Promise<string | undefined>;
+  readonly #file: () => Promise<KeptFile | undefined>;
   readonly #send: (message: PageTags) => void;
   /** Belongs to the source's last request; undefined after `close`. */
   #reading: Reading | undefined;
   #told: Promise<void> = Promise.resolve();
   #scratch: Buffer | undefined;
 
-  /** `file`: returns the path of the file with the memory; undefined if there is none, or the source may not use it. */
-  constructor(file: () => Promise<string | undefined>, send: (message: PageTags) => void) {
+  /** `file`: returns the file with the memory; undefined if there is none, or the source may not use it. */
+  constructor(file: () => Promise<KeptFile | undefined>, send: (message: PageTags) => void) {
     this.#file = file;
     this.#send = send;
   }
@@ -86,9 +87,9 @@ export class KeptPages {
   }
 
   async #read(reading: Reading, { key, isFilled }: { key: Uint8Array; isFilled(): void }): Promise<void> {
-    const path = await this.#file();
-    if (path === undefined) return;
-    const file = await KeptReader.open(path);
+    const kept = await this.#file();
+    if (kept === undefined) return;
+    const file = await KeptReader.open(kept);
     try {
       const window = new KeptWindow(file, taggerFor(key));
       reading.window = window;

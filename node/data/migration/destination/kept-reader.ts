@@ -1,5 +1,5 @@
 /**
- * Reads a file of kept memory in pieces, always one piece ahead. It bypasses the page cache where it can: each page is
+ * Reads and decrypts a file of kept memory in pieces, always one piece ahead. It bypasses the page cache where it can: each page is
  * read once, and the arriving guest needs the host's memory.
  */
 
@@ -9,6 +9,8 @@ import { BLOCK_SIZE_BYTES as PAGE_BYTES } from "../../../../protocol/units.ts";
 import { DirectReader } from "../../../../storage/blocks/direct-reader.ts";
 import { alignedBuffer } from "../../../../storage/files/aligned-buffer.ts";
 import { linuxCalls } from "../../../../storage/files/linux.ts";
+import type { KeptFile } from "../../domains/copies/kept-memory.ts";
+import { decrypt } from "../../domains/copies/memory-cipher.ts";
 
 /** `count` pages, from the page with the number `first` on. The file has ended if `count` is 0. */
 export type KeptPiece = { first: number; count: number; bytes: Uint8Array };
@@ -17,19 +19,21 @@ const PIECE_BYTES = TAGS_PER_MESSAGE_MAX * PAGE_BYTES;
 
 export class KeptReader {
   readonly #file: FileHandle;
+  readonly #key: Uint8Array;
   /** The caller has one of them, while the other is being filled. */
   readonly #buffers = [alignedBuffer(PIECE_BYTES), alignedBuffer(PIECE_BYTES)];
   #ahead: Promise<KeptPiece> | undefined;
 
-  private constructor(file: FileHandle) {
+  private constructor(file: FileHandle, key: Uint8Array) {
     this.#file = file;
+    this.#key = key;
   }
 
-  static async open(path: string): Promise<KeptReader> {
+  static async open({ path, key }: KeptFile): Promise<KeptReader> {
     // Ignore the error: this only finds out whether the file system allows direct I/O.
     const direct = await DirectReader.open(path, { mayBeShort: true }).catch(() => undefined);
     await direct?.close();
-    return new KeptReader(await open(path, constants.O_RDONLY | (direct ? constants.O_DIRECT : 0)));
+    return new KeptReader(await open(path, constants.O_RDONLY | (direct ? constants.O_DIRECT : 0)), key);
   }
 
   /**
@@ -41,6 +45,7 @@ export class KeptReader {
     this.#ahead = this.#read(Math.max(wanted, piece.first + piece.count));
     // Avoids an unhandled rejection. The next call throws the error.
     this.#ahead.catch(() => undefined);
+    decrypt(this.#key, piece.first * PAGE_BYTES, piece.bytes.subarray(0, piece.count * PAGE_BYTES));
     return piece;
   }
 

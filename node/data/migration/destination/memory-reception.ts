@@ -137,6 +137,6 @@ export class MemoryReception {
     setImmediate(() => incoming?.end());
     this.#incoming = undefined;
     this.#kept.close();
-    void this.#run.deps.keptMemory.forget();
+    void this.#run.deps.keptMemory.arrived();
   }
 }

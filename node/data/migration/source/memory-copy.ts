@@ -135,7 +135,15 @@ export class MemoryCopy {
     this.#tags.end();
     // Lift the deadline's rate limit: it applies only to the disk, which is copied by now.
     limiter.plan(Number.POSITIVE_INFINITY);
+    this.#sendKeys(session);
     if (!isFasterThanTagging(this.#link.pace, limiter)) session.send(this.#tags.ask());
+  }
+
+  #sendKeys(session: Session<DestinationMessage>): void {
+    const { context, deps } = this.#run;
+    if (deps.isOff || !this.#link.has("memory-keys")) return;
+    const keys = deps.keptMemory.keysFor(context.domain.id, this.#file);
+    if (keys.length > 0) session.send({ type: "memory-keys", keys });
   }
 
   tagged(message: Extract<DestinationMessage, { type: "page-tags" }>): void {
@@ -168,7 +176,9 @@ export class MemoryCopy {
     const isSlow = this.#isSlow && !deps.isOff;
     const mayPay = !deps.isOff && !isFasterThanTagging(this.#link.pace, limiter);
     this.#isToReturn = mayPay && (await deps.keptMemory.expectsReturns());
-    const file = isSlow || this.#isToReturn ? await deps.keptMemory.begin(id, memoryBytes) : undefined;
+    // A destination that takes no keys would never bring the file's key back.
+    const isKept = (isSlow || this.#isToReturn) && this.#link.has("memory-keys");
+    const file = isKept ? await deps.keptMemory.begin(id, memoryBytes) : undefined;
     this.#file = file;
     if (this.#wantedAttempt !== attempt) return this.#dropFile().then(() => undefined);
     const ownBanks = banksFor(memoryBytes, process.availableMemory());
@@ -310,6 +320,8 @@ export class MemoryCopy {
     const { context, deps, limiter, machine, packer, stopping } = this.#run;
     const { migration } = context;
     try {
+      // Send the keys in each session, because an earlier one may have lost them.
+      this.#sendKeys(session);
       const dialled = await this.#dial.take();
       if (dialled === undefined) return undefined;
       const bulk = new BulkConnection(dialled, { lanes: deps.lanes });
@@ -462,6 +474,7 @@ export class MemoryCopy {
     this.#stream = undefined;
     stream?.relay.stop();
     this.#tags.end();
+    deps.keptMemory.left(context.domain.id);
     try {
       void this.#file?.close().then(() => deps.keptMemory.giveWay());
       await stream?.source.cancel().catch(() => undefined);

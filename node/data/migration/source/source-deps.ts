@@ -36,7 +36,7 @@ export type SourceDeps = DataDeps<"clock" | "log" | "faults"> & {
   hypervisor: Hypervisor;
   attachment: Attachment;
   cores: SpareCores;
-  keptMemory: Pick<KeptMemory, "begin" | "expectsReturns" | "forget" | "giveWay">;
+  keptMemory: Pick<KeptMemory, "begin" | "expectsReturns" | "forget" | "giveWay" | "keysFor" | "left">;
   /** Absent if the VM cannot be replicated. */
   protection?: ReplicationAccess;
   /** The destination's name, for messages. */

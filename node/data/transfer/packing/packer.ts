@@ -40,6 +40,7 @@ const STANDARD_ABILITIES: readonly Ability[] = [
 export function presentAbilities(freeBytes: number): readonly Ability[] {
   return [
     ...STANDARD_ABILITIES,
+    "memory-keys",
     ...(HAS_ZSTD ? (["zstd", "zstd-stream"] as const) : []),
     ...(HAS_ZSTD && hasMemoryForLong(freeBytes) ? (["zstd-long"] as const) : []),
     ...(hasMemoryForLong(freeBytes) ? (["page-changes"] as const) : []),

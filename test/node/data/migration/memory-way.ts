@@ -3,6 +3,9 @@
  * ones: they leave out what the destination has kept, and put it in again.
  */
 
+import { randomBytes } from "node:crypto";
+import { writeFileSync } from "node:fs";
+import { encrypt } from "../../../../node/data/domains/copies/memory-cipher.ts";
 import { IncomingStream } from "../../../../node/data/migration/destination/incoming-stream.ts";
 import { KeptPages } from "../../../../node/data/migration/destination/kept-pages.ts";
 import type { PackFrame } from "../../../../node/data/migration/session.ts";
@@ -21,6 +24,20 @@ import type { Frame } from "../../../../protocol/wire.ts";
 import { MemoryHub } from "../../transport/memory-network.ts";
 
 export const limiter = new RateLimiter({ nowMs: () => 0, wallMs: () => 0 }, []);
+
+/** The key to the files that `keptIn` and `send` read. */
+export const KEY = randomBytes(32);
+
+/** Returns the bytes that a file of kept memory has at this address. */
+export function encrypted(memory: Uint8Array, address = 0): Buffer {
+  const copy = Buffer.from(memory);
+  encrypt(KEY, address, copy);
+  return copy;
+}
+
+export function keepIn(file: string, memory: Uint8Array): void {
+  writeFileSync(file, encrypted(memory));
+}
 
 export function outgoing(pieces: readonly Uint8Array[]): OutgoingMemory {
   async function* stream(): AsyncGenerator<Uint8Array> {
@@ -57,7 +74,7 @@ export async function keptIn(
   arrives = (_pages: number): boolean => true,
 ): Promise<KeptPages> {
   const kept = new KeptPages(
-    async () => file,
+    async () => ({ path: file, key: KEY }),
     (message) => arrives(message.pages.length) && tags.add(message),
   );
   kept.tell(tags.ask().key);

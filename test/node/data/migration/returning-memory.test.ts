@@ -4,12 +4,13 @@
  */
 
 import { randomBytes } from "node:crypto";
-import { mkdtempSync, readFileSync, rmSync, writeFileSync } from "node:fs";
+import { mkdtempSync, readFileSync, rmSync } from "node:fs";
 import { open } from "node:fs/promises";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { afterAll, describe, expect, it, onTestFinished } from "vitest";
-import { MemoryFile } from "../../../../node/data/domains/copies/kept-memory.ts";
+import { type KeptFile, MemoryFile } from "../../../../node/data/domains/copies/kept-memory.ts";
+import { decrypt } from "../../../../node/data/domains/copies/memory-cipher.ts";
 import { KeptPages } from "../../../../node/data/migration/destination/kept-pages.ts";
 import { KeptReader } from "../../../../node/data/migration/destination/kept-reader.ts";
 import { KeptWindow } from "../../../../node/data/migration/destination/kept-window.ts";
@@ -31,7 +32,7 @@ import { SEED, seeded } from "../../../seeded.ts";
 import { dataFrame } from "../../hypervisors/data-frame.ts";
 import { xlStream } from "../../hypervisors/xen/xl-streams.ts";
 import { MemoryHub } from "../../transport/memory-network.ts";
-import { keptIn, limiter, link, outgoing, send } from "./memory-way.ts";
+import { encrypted, KEY, keepIn, keptIn, limiter, link, outgoing, send } from "./memory-way.ts";
 
 console.info(`returning-memory.test: SEED=${SEED}`);
 const PAGES = 1024;
@@ -109,9 +110,9 @@ describe("a returning domain", () => {
   it("has its kept pages read only a window ahead of the stream, however large and sparse the file is", async () => {
     const file = await open(join(folder, "large"), "w+");
     const [far, page] = [2 ** 26, randomBytes(PAGE_BYTES)];
-    await file.write(Buffer.alloc((TAGGED_PAGES_MAX + 300) * PAGE_BYTES, 1));
-    await file.write(page, 0, PAGE_BYTES, far * PAGE_BYTES);
-    const reader = await KeptReader.open(join(folder, "large"));
+    await file.write(encrypted(Buffer.alloc((TAGGED_PAGES_MAX + 300) * PAGE_BYTES, 1)));
+    await file.write(encrypted(page, far * PAGE_BYTES), 0, PAGE_BYTES, far * PAGE_BYTES);
+    const reader = await KeptReader.open({ path: join(folder, "large"), key: KEY });
     const window = new KeptWindow(reader, portableTagger(Buffer.alloc(16)));
     let reads = 0;
     const tagged = async (): Promise<number[]> => {
@@ -135,11 +136,15 @@ describe("a returning domain", () => {
     onTestFinished(() => rmSync(onDisk, { recursive: true }));
     const [path, memory] = [join(onDisk, "memory"), randomBytes(2500 * PAGE_BYTES)];
     const [file, whole] = [await open(path, "w+"), { offset: 0, length: memory.length }];
-    await file.writeFile(memory);
+    await file.writeFile(encrypted(memory));
     await file.datasync();
     await linuxCalls()!.dropCachedLater(file.fd, whole);
     const cachedCount = () => linuxCalls()!.cachedPages(file.fd, whole)!.filter(Boolean).length;
-    const [before, reader, pieces] = [cachedCount(), await KeptReader.open(path), [] as Buffer[]];
+    const [before, reader, pieces] = [
+      cachedCount(),
+      await KeptReader.open({ path, key: KEY }),
+      [] as Buffer[],
+    ];
     for (let piece = await reader.next(0); piece.count > 0; piece = await reader.next(0))
       pieces.push(Buffer.from(piece.bytes.subarray(0, piece.count * PAGE_BYTES)));
     await reader.close();
@@ -165,7 +170,7 @@ describe("a returning domain", () => {
 
   it("has no page left out because of an earlier answer when the destination is asked again", async () => {
     const [file, page] = [join(folder, "again"), Buffer.alloc(PAGE_BYTES, 1)];
-    writeFileSync(file, Buffer.concat([page, page]));
+    keepIn(file, Buffer.concat([page, page]));
     const tags = new KeptTags();
     const kept = await keptIn(file, tags);
     expect(tags.has(0, page)).toBe(true);
@@ -180,6 +185,7 @@ describe("a returning domain", () => {
     const stream = streamOf(memory);
     const path = join(folder, "proved");
     const file = new MemoryFile(await open(path, "w"), { sizeMax: memory.length });
+    const key = Buffer.from(file.key!);
     const pages = new MemoryPages(new WasmExtents(), { tags: new KeptTags(), file });
     const offset = stream.indexOf(memory.subarray(630 * PAGE_BYTES, 631 * PAGE_BYTES));
     const frame = longFrameBuffer().fill(stream).subarray(0, offset);
@@ -188,7 +194,9 @@ describe("a returning domain", () => {
     pages.stopKeeping();
     pages.see({ offset, data: stream.subarray(offset) });
     await file.close();
-    expect(readFileSync(path).equals(memory.subarray(0, 621 * PAGE_BYTES))).toBe(true);
+    const kept = readFileSync(path);
+    decrypt(key, 0, kept);
+    expect(kept.equals(memory.subarray(0, 621 * PAGE_BYTES))).toBe(true);
   });
 
   it.each([
@@ -202,8 +210,8 @@ describe("a returning domain", () => {
 
   it("gets no tags of its pages after the migration has ended", async () => {
     const file = join(folder, "late");
-    writeFileSync(file, Buffer.alloc(PAGE_BYTES, 1));
-    const path = Promise.withResolvers<string>();
+    keepIn(file, Buffer.alloc(PAGE_BYTES, 1));
+    const path = Promise.withResolvers<KeptFile>();
     const sent: unknown[] = [];
     const kept = new KeptPages(
       () => path.promise,
@@ -211,7 +219,7 @@ describe("a returning domain", () => {
     );
     kept.tell(Buffer.alloc(16));
     kept.close();
-    path.resolve(file);
+    path.resolve({ path: file, key: KEY });
     await kept.told;
     expect(sent).toEqual([]);
   });
@@ -225,7 +233,7 @@ describe("a returning domain", () => {
       random,
     );
     const file = join(folder, "kept");
-    writeFileSync(file, memory);
+    keepIn(file, memory);
     scribble(memory, [610, 700, 701, 999], random);
     const stream = streamOf(memory);
     const { arrived, sentBytes } = await send(cut(stream, random), file);
@@ -243,7 +251,7 @@ describe("a returning domain", () => {
     const numbers = Array.from({ length: PAGES }, (_, page) => page);
     scribble(memory, numbers, random);
     const file = join(folder, "xen");
-    writeFileSync(file, memory);
+    keepIn(file, memory);
     scribble(memory, [10, 700, 702, 998], random);
     const passes = [[numbers.slice(0, 600), numbers.slice(600)], [[10, 700, 702]]];
     const pageOf = (page: number): Buffer => memory.subarray(page * PAGE_BYTES, (page + 1) * PAGE_BYTES);
@@ -298,14 +306,14 @@ describe("a returning domain", () => {
     const file = join(folder, "damaged");
     const stream = streamOf(memory);
     for (const damaged of [memory.subarray(0, 800 * PAGE_BYTES), Buffer.alloc(memory.length, 7)]) {
-      writeFileSync(file, memory);
-      const tagged = await send(cut(stream, random), file, { damage: () => writeFileSync(file, damaged) });
+      keepIn(file, memory);
+      const tagged = await send(cut(stream, random), file, { damage: () => keepIn(file, damaged) });
       expect(tagged.arrived.equals(stream)).toBe(true);
       expect(tagged.sentBytes).toBeLessThan(stream.length / 5);
-      writeFileSync(file, memory);
+      keepIn(file, memory);
       // The destination reads the file anew, but the source keeps its earlier tags.
       const damage = (kept: KeptPages): Promise<void> => {
-        writeFileSync(file, damaged);
+        keepIn(file, damaged);
         kept.tell(Buffer.alloc(16));
         return kept.told;
       };

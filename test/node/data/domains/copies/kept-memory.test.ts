@@ -17,10 +17,14 @@ import { join } from "node:path";
 import { afterEach, beforeEach, expect, test } from "vitest";
 import { hostPaths } from "../../../../../node/config/host-paths.ts";
 import { KeptMemory } from "../../../../../node/data/domains/copies/kept-memory.ts";
+import { decrypt } from "../../../../../node/data/domains/copies/memory-cipher.ts";
 import { NO_LOG } from "../../../../../node/system/log.ts";
+import { MEMORY_KEYS_MAX } from "../../../../../protocol/limits.ts";
+import type { MemoryKey } from "../../../../../protocol/messages.ts";
 
 const MIB = 1 << 20;
 const SOURCE = { owner: "B", generation: 3 };
+const OWN = { host: "A", key: randomBytes(32) };
 let folder: string;
 let doubt: string | undefined;
 const removed = new Set<string>();
@@ -32,6 +36,7 @@ afterEach(() => rmSync(folder, { recursive: true }));
 
 function keptWith({ bytesMax = 3 * MIB, spareBytes = 100 * MIB } = {}): KeptMemory {
   return new KeptMemory({
+    self: "A",
     paths: hostPaths(folder),
     log: NO_LOG,
     bytesMax,
@@ -51,28 +56,69 @@ async function keep(kept: KeptMemory, domain: string, ageSeconds = 0): Promise<s
   return path;
 }
 
-test("the file has the latest contents of each page, and only the daemon's user can read it", async () => {
-  const file = await keptWith().begin("web", 2 * MIB);
-  file?.write(4096, Buffer.alloc(8192, 1));
-  file?.write(8192, Buffer.alloc(4096, 2));
-  file?.write(2 ** 40, Buffer.alloc(4096, 3));
+function decrypted(path: string, key: Uint8Array): Buffer {
+  const bytes = readFileSync(path);
+  decrypt(key, 0, bytes);
+  return bytes;
+}
+
+test("the file is encrypted, no address twice, and only the daemon's user can read it", async () => {
+  const file = (await keptWith().begin("web", 2 * MIB))!;
+  const [path, key] = [hostPaths(folder).keptMemory("web"), Buffer.from(file.key!)];
+  file.write(4096, Buffer.alloc(8192, 1));
+  file.write(8192, Buffer.alloc(4096, 2));
+  file.write(12_800, Buffer.alloc(3584, 1));
+  file.write(2 ** 40, Buffer.alloc(4096, 3));
+  await file.close();
+  const wanted = Buffer.alloc(16_384).fill(1, 4096, 12_288).fill(1, 12_800);
+  expect(decrypted(path, key).equals(wanted)).toBe(true);
+  // Equal contents must not look alike.
+  const parts = readFileSync(path).subarray(4096, 12_288).toString("hex").match(/.{32}/g)!;
+  expect(new Set(parts).size).toBe(parts.length);
+  expect(statSync(path).mode & 0o777).toBe(0o600);
+});
+
+test("each file has a key of its own, which this host erases when the file is written", async () => {
+  const kept = keptWith();
+  const keys = new Set<string>();
+  for (let round = 0; round < 2; round++) {
+    const file = await kept.begin("web", MIB);
+    const [{ host, key }] = kept.keysFor("web", file) as [MemoryKey];
+    keys.add(Buffer.from(key).toString("hex"));
+    await file?.close();
+    expect([host, key, kept.keysFor("web", file)]).toEqual(["A", Buffer.alloc(32), []]);
+  }
+  expect(keys.size).toBe(2);
+});
+
+test("a host has other hosts' keys only while the VM runs there, and passes on the newest", async () => {
+  const kept = keptWith();
+  const others = Array.from({ length: MEMORY_KEYS_MAX }, (_, index) => ({ host: `H${index}`, key: OWN.key }));
+  const arrival = kept.arrivalOf("web", SOURCE);
+  arrival.takeKeys([OWN, ...others]);
+  expect(kept.keysFor("web")).toEqual([]);
+  await arrival.arrived();
+  expect(kept.keysFor("web")).toEqual(others);
+  const file = await kept.begin("web", MIB);
+  expect(kept.keysFor("web", file)).toEqual([...others.slice(1), { host: "A", key: file!.key }]);
   await file?.close();
-  const path = await keptWith().fileFor(SOURCE, "web");
-  const wanted = Buffer.concat([Buffer.alloc(4096), Buffer.alloc(4096, 1), Buffer.alloc(4096, 2)]);
-  expect(readFileSync(path!).equals(wanted)).toBe(true);
-  expect(statSync(path!).mode & 0o777).toBe(0o600);
+  removed.add("web");
+  await kept.forgetRemoved();
+  removed.clear();
+  expect(kept.keysFor("web")).toEqual([]);
 });
 
 test("the file gets each part at its address, also when more has passed than may wait", async () => {
   const file = await keptWith({ bytesMax: Infinity }).begin("web", 64 * MIB);
   const [path, memory] = [hostPaths(folder).keptMemory("web"), randomBytes(35 * MIB)];
+  const key = Buffer.from(file!.key!);
   for (let at = 0; at < memory.length; at += 7 * MIB) {
     for (let from = at; from < at + 7 * MIB; from += 7168)
       file?.write(from, memory.subarray(from, from + 7168));
     await expect.poll(() => statSync(path).size).toBe(at + 7 * MIB);
   }
   await file?.close();
-  expect(readFileSync(path).equals(memory)).toBe(true);
+  expect(decrypted(path, key).equals(memory)).toBe(true);
 });
 
 test("when the files take too much space, the oldest one is deleted", async () => {
@@ -115,9 +161,12 @@ test("without a limit, a VM keeps as much as half of the spare space takes", asy
 test("a source that has not proved that the domain is its own cannot use the memory that was kept", async () => {
   const kept = keptWith();
   const path = await keep(kept, "web");
-  expect(await kept.fileFor(SOURCE, "web")).toBe(path);
+  const arrival = kept.arrivalOf("web", SOURCE);
+  expect(await arrival.file()).toBeUndefined();
+  arrival.takeKeys([OWN]);
+  expect(await arrival.file()).toEqual({ path, key: OWN.key });
   doubt = "it shows no certificate";
-  expect(await kept.fileFor(SOURCE, "web")).toBeUndefined();
+  expect(await arrival.file()).toBeUndefined();
 });
 
 test("a file that is deleted while its domain leaves takes no space any more", async () => {

@@ -65,7 +65,7 @@ beforeEach(async () => {
       looked.push("blocks");
       return { own: [], others: [] };
     },
-    keptMemory: { file: async () => void looked.push("memory"), forget: done },
+    keptMemory: { file: async () => void looked.push("memory"), takeKeys: () => undefined, arrived: done },
     persist: async () => undefined,
     rehearse: async () => undefined,
     forget: done,

@@ -27,7 +27,7 @@ it.each([
   const limiter = new RateLimiter({ nowMs: () => 0, wallMs: () => 0 }, rules);
   if (planned !== undefined) limiter.plan(planned);
   const run = { limiter, machine: {}, options: {}, deps: {}, stopping: new AbortController().signal };
-  const link = { pace: { bytesPerSecond }, has: () => true };
+  const link = { pace: { bytesPerSecond }, has: (ability: string) => ability === "page-tags" };
   const memory = new MemoryCopy(run as unknown as SourceRun, link as unknown as DestinationLink);
   const sent: unknown[] = [];
   memory.askTags({ send: (message: unknown) => sent.push(message) } as never);
@@ -39,27 +39,37 @@ it.each([
   { way: "500 Mbit/s", link: 62e6, isInMaintenance: false, isKept: false },
   { way: "500 Mbit/s from a host in maintenance", link: 62e6, isInMaintenance: true, isKept: true },
   { way: "a fast link from a host in maintenance", link: FAST, isInMaintenance: true, isKept: false },
-])("keeps the memory: $isKept, over $way", async ({ link: bytesPerSecond, isInMaintenance, isKept }) => {
-  let wasKept = false;
-  const run = {
-    context: { domain: { id: "d1", memoryBytes: 10_000 } },
-    limiter: new RateLimiter({ nowMs: () => 0, wallMs: () => 0 }, []),
-    options: {},
-    deps: {
-      attachment: { expectFreeze: async () => undefined },
-      faults: { point: async () => undefined },
-      hypervisor: { migrateOut: () => Promise.reject(new Error("no stream")) },
-      keptMemory: { expectsReturns: async () => isInMaintenance, begin: async () => void (wasKept = true) },
-      memoryTurn: async () => undefined,
-      rehearse: async () => undefined,
-    },
-    stopping: new AbortController().signal,
-  };
-  const link = { pace: { bytesPerSecond }, has: () => true };
-  const memory = new MemoryCopy(run as unknown as SourceRun, link as unknown as DestinationLink);
-  await expect(memory.begin(1)).rejects.toThrow("no stream");
-  expect(wasKept).toBe(isKept);
-});
+  {
+    way: "a slow link to a host that takes no keys",
+    link: SLOW,
+    isInMaintenance: true,
+    lacks: "memory-keys",
+    isKept: false,
+  },
+])(
+  "keeps the memory: $isKept, over $way",
+  async ({ link: bytesPerSecond, isInMaintenance, lacks, isKept }) => {
+    let wasKept = false;
+    const run = {
+      context: { domain: { id: "d1", memoryBytes: 10_000 } },
+      limiter: new RateLimiter({ nowMs: () => 0, wallMs: () => 0 }, []),
+      options: {},
+      deps: {
+        attachment: { expectFreeze: async () => undefined },
+        faults: { point: async () => undefined },
+        hypervisor: { migrateOut: () => Promise.reject(new Error("no stream")) },
+        keptMemory: { expectsReturns: async () => isInMaintenance, begin: async () => void (wasKept = true) },
+        memoryTurn: async () => undefined,
+        rehearse: async () => undefined,
+      },
+      stopping: new AbortController().signal,
+    };
+    const link = { pace: { bytesPerSecond }, has: (ability: string) => ability !== lacks };
+    const memory = new MemoryCopy(run as unknown as SourceRun, link as unknown as DestinationLink);
+    await expect(memory.begin(1)).rejects.toThrow("no stream");
+    expect(wasKept).toBe(isKept);
+  },
+);
 
 it("memory has a sparse checksum", async () => {
   const hub = new MemoryHub();
