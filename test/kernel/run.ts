@@ -2,6 +2,7 @@
  * `npm run test:kernel`: runs the tests that need kernel modules (device mapper, NBD, a watchdog) in an emulated machine, so that
  * this machine does not need the modules. The emulated machine has the same system as dom0 of `npm run testnet -- xen`, but
  * without Xen. The system is built if it is missing. With `--dom0 debian`, udev and LVM work on the disks as well.
+ * With `--kernel newest`, it boots the kernel of Debian's unstable release.
  */
 
 import { mkdtemp, readdir, readFile, rm } from "node:fs/promises";
@@ -13,7 +14,8 @@ import { integer } from "../../node/cli/arguments.ts";
 import { freePorts } from "../../testnet/harness/free-ports.ts";
 import { modulesInOrder } from "../../testnet/hosts/qemu/guest-image.ts";
 import { type Dom0, xenImages } from "../../testnet/hosts/xen/dom0-image.ts";
-import { XEN_CACHE, xenPackages } from "../../testnet/hosts/xen/packages.ts";
+import { NEWEST_CACHE, withNewestKernel } from "../../testnet/hosts/xen/newest-kernel.ts";
+import { XEN_CACHE, type XenPackages, xenPackages } from "../../testnet/hosts/xen/packages.ts";
 import { Switch } from "../../testnet/hosts/xen/switch.ts";
 import { XenHost } from "../../testnet/hosts/xen/xen-host.ts";
 
@@ -48,14 +50,13 @@ async function bundle(folder: string): Promise<void> {
   await build.close();
 }
 
-type Options = { suite?: string; only?: string; exchanges: number; dom0: Dom0 };
-type Place = { folder: string; network: string; dom0: Dom0; say: (what: string) => void };
+type Options = { suite?: string; only?: string; exchanges: number; dom0: Dom0; kernel: "stable" | "newest" };
+type Place = { folder: string; network: string; dom0: Dom0; packages: XenPackages; cacheDir: string; say: (what: string) => void };
 
-async function start({ folder, network, dom0, say }: Place): Promise<XenHost> {
-  const packages = await xenPackages(XEN_CACHE, say);
+async function start({ folder, network, dom0, packages, cacheDir, say }: Place): Promise<XenHost> {
   // The tests use the program's modules from the minimal system's image, also on Debian's system.
-  const { product } = await xenImages(packages, { cacheDir: XEN_CACHE, say });
-  const images = { ...(await xenImages(packages, { cacheDir: XEN_CACHE, say, dom0 })), product };
+  const { product } = await xenImages(packages, { cacheDir, say });
+  const images = { ...(await xenImages(packages, { cacheDir, say, dom0 })), product };
   const [controlPort, apiPort] = await freePorts(2);
   const host = new XenHost({
     name: "K",
@@ -73,6 +74,7 @@ async function start({ folder, network, dom0, say }: Place): Promise<XenHost> {
   });
   say("the machine boots");
   await host.start();
+  say(`it runs Linux ${(await host.must("uname -r")).trim()}`);
   if (dom0 === "debian") {
     await host.must("ln -s /opt/sojourn/bin/node /usr/local/bin/");
     await host.must("node /opt/sojourn/dist/node/bin.js setup --xen --yes");
@@ -89,8 +91,7 @@ async function putPrograms(host: XenHost, folder: string): Promise<void> {
 }
 
 /** The tests load `softdog` themselves, each with its own options. */
-async function putWatchdog(host: XenHost, say: Place["say"]): Promise<void> {
-  const { modules } = await xenPackages(XEN_CACHE, say);
+async function putWatchdog(host: XenHost, { modules }: XenPackages): Promise<void> {
   for (const { name, data } of await modulesInOrder(modules, ["softdog"])) {
     await host.writeFile(`${FOLDER}/${name}`, data);
     if (name !== "softdog.ko") await host.run(`insmod ${FOLDER}/${name}`);
@@ -128,6 +129,11 @@ async function main(): Promise<boolean> {
         .choices(["minimal", "debian"])
         .default("minimal"),
     )
+    .addOption(
+      new Option("--kernel <release>", "of the machine; newest: that of Debian's unstable release")
+        .choices(["stable", "newest"])
+        .default("stable"),
+    )
     .parse()
     .opts<Options>();
   const say = (what: string): void => void process.stderr.write(`${what}\n`);
@@ -136,9 +142,14 @@ async function main(): Promise<boolean> {
   let host: XenHost | undefined;
   try {
     await bundle(folder);
-    host = await start({ folder, network: join(folder, "network"), dom0: options.dom0, say });
+    const usual = await xenPackages(XEN_CACHE, say);
+    const system =
+      options.kernel === "newest"
+        ? { packages: await withNewestKernel(usual, say), cacheDir: NEWEST_CACHE }
+        : { packages: usual, cacheDir: XEN_CACHE };
+    host = await start({ folder, network: join(folder, "network"), dom0: options.dom0, ...system, say });
     await putPrograms(host, folder);
-    await putWatchdog(host, say);
+    await putWatchdog(host, system.packages);
     let isGood = true;
     for (const name of options.suite === undefined ? Object.keys(SUITES) : [options.suite]) {
       say(`${name} runs`);

@@ -3,10 +3,11 @@
  * file.
  */
 
-import { execFileSync } from "node:child_process";
+import { execFile, execFileSync } from "node:child_process";
 import { mkdtempSync, readFileSync, rmSync, truncateSync, writeFileSync } from "node:fs";
-import { tmpdir } from "node:os";
+import { release, tmpdir } from "node:os";
 import { join } from "node:path";
+import { promisify } from "node:util";
 import { afterEach, beforeEach, describe, expect, test } from "vitest";
 import { WriteTracker } from "../../node/hypervisors/kernel/write-tracker.ts";
 
@@ -17,8 +18,9 @@ const SIZE_BYTES = 1 << 20;
  */
 const SLOTS = 4096;
 const MINOR = 77;
+const ROUNDS = 40;
 
-describe("the kernel's write tracker, with two devices in the same slot", () => {
+describe("the kernel's write tracker, with two devices", () => {
   let folder: string;
   let disk: string;
 
@@ -54,7 +56,7 @@ describe("the kernel's write tracker, with two devices in the same slot", () => 
     return [...tracker.read()[0]!.runs()].map(({ start }) => start);
   }
 
-  test("writes to one device are never recorded for the other, and each tracker knows whether it still records", () => {
+  test("writes to one device of a slot are never recorded for the other, and each tracker knows whether it still records", () => {
     const [near, far] = [device("near", MINOR), device("far", MINOR + SLOTS)];
     const first = new WriteTracker("one", [near]);
     first.begin();
@@ -68,5 +70,24 @@ describe("the kernel's write tracker, with two devices in the same slot", () => 
     write(far, 1);
     expect([blocks(second), second.isRecording()]).toEqual([[1], true]);
     second.drop();
+  });
+
+  test("a writer that preempts another one leaves no write unmarked in a tracker that claims to be whole", async () => {
+    const [near, far] = [device("near", MINOR), device("far", MINOR + 1)];
+    const blockCount = SIZE_BYTES / 4096;
+    const dd = ({ path }: { path: string }): string[] => [
+      ...["dd", "if=/dev/zero", `of=${path}`, "oflag=direct", "bs=4096", `count=${blockCount}`],
+    ];
+    const onFirstProcessor = (command: string[]) => promisify(execFile)("taskset", ["-c", "0", ...command]);
+    let skipped = 0;
+    for (let round = 0; round < ROUNDS; round++) {
+      const tracker = new WriteTracker(`round${round}`, [near, far]);
+      tracker.begin();
+      await Promise.all([onFirstProcessor(dd(near)), onFirstProcessor(["chrt", "--fifo", "1", ...dd(far)])]);
+      if (!tracker.isRecording()) skipped++;
+      else expect(tracker.read().map(({ population }) => population)).toEqual([blockCount, blockCount]);
+      tracker.drop();
+    }
+    console.info(`Linux ${release()} has skipped the tracker in ${skipped} of ${ROUNDS} rounds`);
   });
 });

@@ -34,6 +34,8 @@ export interface Bpf {
   delete(fd: number, key: number): void;
   /** The kernel's id of a map. */
   idOf(fd: number): number;
+  /** How often the kernel has skipped the program of this link, because it was already running on the same processor. */
+  missesOf(link: number): number;
 }
 
 export type Pins = { link: string; maps: Readonly<Record<string, string>> };
@@ -60,6 +62,7 @@ function load(): Bpf {
   const lookup = call("int bpf_map_lookup_elem(int fd, const void *key, _Out_ void *value)");
   const update = call("int bpf_map_update_elem(int fd, const void *key, const void *value, uint64_t flags)");
   const remove = call("int bpf_map_delete_elem(int fd, const void *key)");
+  const programById = call("int bpf_prog_get_fd_by_id(uint32_t id)");
   const { errno } = constants;
 
   const checked = (what: string, result: number): number => {
@@ -89,11 +92,24 @@ function load(): Bpf {
       const result = remove(fd, u32(key));
       if (result !== -errno.ENOENT) checked("bpf_map_delete_elem", result);
     },
-    idOf: (fd) => {
-      const info = readFileSync(`/proc/self/fdinfo/${fd}`, "latin1");
-      return Number(/^map_id:\s*(\d+)/m.exec(info)?.[1]);
+    idOf: (fd) => numberOf(fd, "map_id"),
+    missesOf: (link) => {
+      const program = checked("bpf_prog_get_fd_by_id", programById(numberOf(link, "prog_id")));
+      try {
+        return numberOf(program, "recursion_misses");
+      } finally {
+        closeSync(program);
+      }
     },
   };
+}
+
+/** Reads a field of the kernel's description of an eBPF object. */
+function numberOf(fd: number, field: string): number {
+  const info = readFileSync(`/proc/self/fdinfo/${fd}`, "latin1");
+  const [, digits] = new RegExp(`^${field}:\\s*(\\d+)`, "m").exec(info) ?? [];
+  if (digits === undefined) throw new Error(`the kernel does not report the ${field} of an eBPF object`);
+  return Number(digits);
 }
 
 type Declare = (declaration: string) => (...parameters: unknown[]) => unknown;

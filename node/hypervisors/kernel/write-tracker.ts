@@ -6,6 +6,10 @@
  *     <folder>/devices         slot ─▶ device number
  *     <folder>/writes          slot ─▶ bitmap
  *     <folder>/<tracker>-<n>   the bitmap of the tracker's device n
+ *     <folder>/<tracker>-misses   how often the kernel had skipped the program when the tracker began
+ *
+ * The kernel skips the program for a request if it is already running on the same processor. From Linux 7.0 on, that
+ * happens whenever it is preempted. The kernel only counts these misses, so one of them ends all trackers of the host.
  *
  * All of this is in the kernel's memory: it outlives the daemon, but not a reboot. So a caller first stores the tracker's
  * name durably. If the tracker is gone later, the caller trusts no bitmap.
@@ -53,6 +57,7 @@ export class WriteTracker {
   static unavailable(folder = TRACKER_FOLDER): string | undefined {
     try {
       attachOnce(folder);
+      missesIn(folder);
       return undefined;
     } catch (error) {
       return messageOf(error);
@@ -74,7 +79,9 @@ export class WriteTracker {
     for (const name of readdirSync(folder)) {
       const pin = join(folder, name);
       const isIts = BITMAP_PIN.test(name) && withPinned(pin, (fd) => libbpf().idOf(fd)) === bitmap;
-      if (isIts) rmSync(pin);
+      if (!isIts) continue;
+      rmSync(pin);
+      rmSync(missesPin(folder, BITMAP_PIN.exec(name)![1]!), { force: true });
     }
   }
 
@@ -85,6 +92,7 @@ export class WriteTracker {
   begin(): void {
     attachOnce(this.#folder);
     try {
+      this.#noteMisses();
       for (const [index, { path, sizeBytes }] of this.#devices.entries()) {
         const entries = Math.ceil(blockCountOf(sizeBytes) / BLOCKS_PER_CHUNK);
         const bitmap = libbpf().createArray("sojourn_bitmap", { valueBytes: CHUNK_BYTES, entries });
@@ -103,6 +111,32 @@ export class WriteTracker {
 
   /** True if every write since `begin` was recorded and tracking still goes on. */
   isRecording(): boolean {
+    return this.#doubt() === undefined;
+  }
+
+  #doubt(): string | undefined {
+    if (!this.#isAttached()) return "the kernel's eBPF write tracker was removed";
+    if (missesIn(this.#folder) !== this.#missesAtBegin()) return "the kernel has skipped its eBPF write tracker";
+    return undefined;
+  }
+
+  #noteMisses(): void {
+    const note = libbpf().createArray("sojourn_misses", { valueBytes: 4, entries: 1 });
+    try {
+      libbpf().set(note, 0, missesIn(this.#folder));
+      libbpf().pin(note, missesPin(this.#folder, this.id));
+    } finally {
+      closeSync(note);
+    }
+  }
+
+  /** A tracker of 0.6.0 has no note. It is trusted only if the program was never skipped. */
+  #missesAtBegin(): number | undefined {
+    const pin = missesPin(this.#folder, this.id);
+    return existsSync(pin) ? withPinned(pin, (fd) => valueAt(fd, 0)) : 0;
+  }
+
+  #isAttached(): boolean {
     if (!existsSync(join(this.#folder, "link"))) return false;
     return this.#devices.every(({ path }, index) => {
       if (!existsSync(path) || !existsSync(this.#pin(index))) return false;
@@ -111,8 +145,13 @@ export class WriteTracker {
     });
   }
 
-  /** The blocks written since `begin`, per device. Includes writes that are still in flight. */
+  /**
+   * The blocks written since `begin`, per device. Includes writes that are still in flight. Throws unless
+   * `isRecording`.
+   */
   read(): readonly BlockBitmap[] {
+    const doubt = this.#doubt();
+    if (doubt !== undefined) throw new Error(doubt);
     return this.#devices.map(({ sizeBytes }, index) =>
       withPinned(this.#pin(index), (fd) => readBitmap(fd, blockCountOf(sizeBytes))),
     );
@@ -128,6 +167,7 @@ export class WriteTracker {
       if (existsSync(path) && bitmapOf(path, this.#folder) === own) unwatch(path, this.#folder);
       rmSync(pin);
     }
+    rmSync(missesPin(this.#folder, this.id), { force: true });
   }
 
   #pin(index: number): string {
@@ -154,6 +194,15 @@ function mountBpf(): void {
   const mounts = readFileSync("/proc/mounts", "latin1");
   if (mounts.split("\n").some((line) => line.split(" ")[1] === BPF_FOLDER)) return;
   execFileSync("mount", ["-t", "bpf", "bpf", BPF_FOLDER], { stdio: "pipe", timeout: QUICK_MS });
+}
+
+/** Returns the low 32 bits of the program's count of misses. */
+function missesIn(folder: string): number {
+  return withPinned(join(folder, "link"), (fd) => libbpf().missesOf(fd)) % 2 ** 32;
+}
+
+function missesPin(folder: string, tracker: string): string {
+  return join(folder, `${tracker}-misses`);
 }
 
 function mapsIn(folder: string): [devices: string, writes: string] {

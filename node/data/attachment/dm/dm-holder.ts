@@ -145,10 +145,8 @@ export class DmHolder implements VbdHolder {
   }
 
   async written(id: string): Promise<readonly BlockBitmap[]> {
-    const tracker = this.#tracker(id);
-    if (!tracker.isRecording()) throw new Error("the kernel's eBPF write tracker was removed");
     if (this.#foreign !== undefined) throw new Error(this.#foreign);
-    return tracker.read();
+    return this.#tracker(id).read();
   }
 
   async harvest(id: string): Promise<Harvest> {

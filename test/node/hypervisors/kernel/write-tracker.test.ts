@@ -1,9 +1,10 @@
 import { execFileSync, spawnSync } from "node:child_process";
 import { createHash, randomBytes } from "node:crypto";
-import { mkdtempSync, readFileSync, rmSync, truncateSync, writeFileSync } from "node:fs";
+import { mkdtempSync, readdirSync, readFileSync, rmSync, truncateSync, writeFileSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { afterEach, beforeEach, describe, expect, it } from "vitest";
+import { libbpf, withPinned } from "../../../../node/hypervisors/kernel/libbpf.ts";
 import { TRACKER_SOURCE_SHA256 } from "../../../../node/hypervisors/kernel/tracker-program.ts";
 import { BPF_FOLDER, WriteTracker } from "../../../../node/hypervisors/kernel/write-tracker.ts";
 import { loopWithDiscards } from "../../../loop-devices.ts";
@@ -88,6 +89,21 @@ describe.skipIf(!canTrack)("with the kernel's write tracker on partitions", () =
     expect(WriteTracker.all(FOLDER)).toEqual(["one"]);
     tracker.drop();
     expect(WriteTracker.all(FOLDER)).toEqual([]);
+  });
+
+  it("the write tracker is not trusted if the kernel's count of misses has changed since it began", () => {
+    const tracker = new WriteTracker("one", devices, FOLDER);
+    tracker.begin();
+    // No test can make the kernel skip the program at will, so change the count that the tracker has noted.
+    withPinned(join(FOLDER, "one-misses"), (fd) => libbpf().set(fd, 0, 2 ** 32 - 1));
+    expect(new WriteTracker("one", devices, FOLDER).isRecording()).toBe(false);
+    expect(() => tracker.read()).toThrow("the kernel has skipped");
+    const next = new WriteTracker("two", devices, FOLDER);
+    tracker.drop();
+    next.begin();
+    expect(next.isRecording()).toBe(true);
+    for (const { path } of devices) WriteTracker.forgetDevice(path, FOLDER);
+    expect(readdirSync(FOLDER).toSorted()).toEqual(["devices", "link", "writes"]);
   });
 
   it("the write tracker reports that it no longer records if it was replaced, or lost its program or device", () => {
