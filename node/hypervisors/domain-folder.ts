@@ -134,7 +134,8 @@ export class DomainFolder {
 
   /** Replaces the VM's specification, and keeps the folder's other files. */
   async write(file: DomainFile): Promise<void> {
-    await writeFile(join(this.path, "domain.json.new"), JSON.stringify(file, null, 2));
+    // The settings may contain passwords.
+    await writeFile(join(this.path, "domain.json.new"), JSON.stringify(file, null, 2), { mode: 0o600 });
     await rename(join(this.path, "domain.json.new"), join(this.path, "domain.json"));
   }
 

@@ -3,6 +3,7 @@
  * adapter. Code outside the adapters uses this table instead of testing for a kind.
  */
 
+import { isRecord } from "../system/json-object.ts";
 import type { HypervisorKind } from "./hypervisor.ts";
 import { withNewGenid } from "./libvirt/generation-id.ts";
 import { withGuid } from "./qemu/generation-id.ts";
@@ -68,7 +69,7 @@ const KINDS: Readonly<Record<HypervisorKind, KindTraits>> = {
   xen: {
     creation: "disks",
     kernelSettings: "xen",
-    withoutSecrets: unchanged,
+    withoutSecrets: withoutXenSecrets,
     // xl makes a new generation ID for each boot.
     withNewGenerationId: unchanged,
     fencing: "xen",
@@ -84,6 +85,14 @@ const KINDS: Readonly<Record<HypervisorKind, KindTraits>> = {
 
 export function traitsOf(kind: string): KindTraits {
   return Object.hasOwn(KINDS, kind) ? KINDS[kind as HypervisorKind] : PLAIN;
+}
+
+/** Removes the screen's password. */
+function withoutXenSecrets(config: string): string {
+  const settings: unknown = config.trim() === "" ? undefined : JSON.parse(config);
+  if (!isRecord(settings) || !isRecord(settings.options) || !("vncpasswd" in settings.options)) return config;
+  const { vncpasswd: _password, ...options } = settings.options;
+  return JSON.stringify({ ...settings, options });
 }
 
 /** Removes the TPM's keys and the screens' passwords. */

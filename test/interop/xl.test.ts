@@ -70,6 +70,7 @@ const OPTIONS: Record<keyof typeof XenOptions.shape, string | number | string[]>
   vnc: 1,
   vncunused: 1,
   vnclisten: "127.0.0.1",
+  vncpasswd: "secret",
   keymap: "de",
   usb: 1,
   usbversion: 2,
@@ -256,6 +257,14 @@ describe.skipIf(!canRun)("the program xl, without Xen", () => {
     expect(text).not.toBe(read(write(specOf(domain))));
     // An arriving guest keeps the generation ID in its memory only if xl has none for it.
     expect(readThere(text, spec)).toBe(key === "ms_vm_genid" ? read(write(specOf(domain))) : text);
+  });
+
+  it("a PVH guest's screen keeps a password that looks like further settings", () => {
+    const passwd = 'a"\\,vnclisten=0.0.0.0';
+    const spec = specOf({ type: "pvh", kernel: "vmlinuz", options: { vnc: 1, vncpasswd: passwd, keymap: "de" } });
+    const text = read(write(spec));
+    expect(JSON.parse(text).vfbs).toMatchObject([{ vnc: { listen: "127.0.0.1", passwd, findunused: "True" }, keymap: "de" }]);
+    expect(readThere(text, spec)).toBe(text);
   });
 
   it("xl reads the setting of `set --cpu-common`", () => {

@@ -11,13 +11,16 @@ import type { Log } from "../../system/log.ts";
 import { fileState, MARK, writeMarked } from "../../system/marked-file.ts";
 import type { DomainSpec } from "../hypervisor.ts";
 
+/** The mode of each file with a VM's xl configuration, which may contain its screen's password. */
+export const CONFIG_MODE = 0o600;
+
 type Place = { folder: string; spec: Pick<DomainSpec, "id" | "name"> };
 
 /** Writes the VM's configuration file. Returns false, and writes nothing, if another program's file has its name. */
 export function placeConfig({ folder, spec }: Place, text: string): boolean {
   const path = pathOf({ folder, spec });
   const head = `# ${MARK}\n# Sojourn has this domain: ${toType`sojourn start ${spec.name}`}, and neither xl create nor xl migrate.\n`;
-  const file = { text: head + text, mode: 0o644 };
+  const file = { text: head + text, mode: CONFIG_MODE };
   if (fileState(path, file) === "foreign") return false;
   writeMarked(path, file);
   return true;

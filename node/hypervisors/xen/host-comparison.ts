@@ -120,7 +120,7 @@ export async function differencesHere(
 ): Promise<HostDifference[]> {
   const { xen: theirs, processor = {}, isStrict = false, isOff } = Needs.parse(JSON.parse(needs));
   const config = parseXenConfig(text);
-  const obstacles = [...(await bootObstacles(here, config)), ...unappliedVlans(config).map(warning)];
+  const obstacles = await bootObstacles(here, config);
   if (isOff) return obstacles;
   const [ours, policies] = await Promise.all([versionOf(here.xl), here.xl.cpuPolicy()]);
   const lack = processorLack(processor, possibleIn(policies, config.type));
@@ -157,15 +157,16 @@ export async function bootObstacles(
   return [...bridgesMissing(config, networkFolder), ...ignored.map((text) => ({ text, isFatal: true }))];
 }
 
-/** Describes each setting of the VM that this host's xl would ignore. */
+/** Describes each setting of the VM that this host's xl or its network scripts would ignore. */
 export async function settingsIgnored(xl: HostXl, config: XenConfig): Promise<string[]> {
   const newer = newerSettings(config);
   const xen = newer.length === 0 ? undefined : await versionOf(xl);
-  return newer
+  const tooNew = newer
     .filter(([setting]) => isTooNew(setting, xen))
     .map(
       ([setting, since]) => `Xen ${xen} would ignore the VM's setting ${setting}, which needs Xen ${since}`,
     );
+  return [...tooNew, ...unappliedVlans(config)];
 }
 
 /**

@@ -113,6 +113,11 @@ export const XenOptions = z.strictObject({
   /** The number of the VNC display, which sets the port. If another VM has this display, the next free one is used. */
   vncdisplay: z.int().min(0).max(99).exactOptional(),
   vnclisten: z.literal("127.0.0.1").exactOptional(),
+  /** The screen's password. No message may quote it. */
+  vncpasswd: z
+    .string()
+    .regex(/^\P{C}{1,255}$/u, "1 to 255 characters, and no control characters")
+    .exactOptional(),
   keymap: z
     .string()
     .regex(/^[a-z]{2}(?:-[a-z]{2})?$/)

@@ -24,6 +24,7 @@ import {
   type XenHostOptions,
 } from "./config.ts";
 import { XenOptions } from "./options.ts";
+import { unappliedVlans } from "./vlan-scripts.ts";
 import { MEMORY_BYTES_MIN, placeOf, type Vif, xlConfig } from "./xl-config.ts";
 
 const KIB = 1024;
@@ -102,13 +103,15 @@ export type ReceivedDeps = {
   host: XenHostOptions;
   /** True if this host lets a VM join a network that its settings do not name, such as `bridge:br0`. */
   mayJoin(network: string): boolean;
+  /** Xen's folder of hotplug scripts, except in tests. */
+  scriptsFolder?: string;
 };
 
 /**
  * Returns the configuration that xl reads here, in the syntax of xl.cfg. Throws HYPERVISOR_BAD_STREAM if the received
  * one is not of the VM in `spec`, or if the guest has a device that it would not have here.
  */
-export function ownConfig(received: string, { spec, host, mayJoin }: ReceivedDeps): string {
+export function ownConfig(received: string, { spec, host, mayJoin, scriptsFolder }: ReceivedDeps): string {
   const { c_info, b_info, disks, nics, vfbs } = parse(received);
   const config = parseXenConfig(spec.config);
   // A guest that was taken over while it ran has its id as its UUID, until it moves or reboots.
@@ -126,6 +129,9 @@ export function ownConfig(received: string, { spec, host, mayJoin }: ReceivedDep
     ...(host.vifScript !== undefined && vif.vlan === undefined && { script: host.vifScript }),
     ...vif,
   }));
+  // The guest may have got a card with a VLAN after its boot.
+  const [unapplied] = unappliedVlans({ vifs }, scriptsFolder);
+  if (unapplied !== undefined) throw badStream(unapplied);
   const running = { ...config, cpus, vifs, ...(cdroms && { cdroms }) };
   return xlConfig({ ...spec, memoryBytes }, running, host, settings);
 }

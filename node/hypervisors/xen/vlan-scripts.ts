@@ -3,18 +3,17 @@
 import { accessSync, constants, globSync, readFileSync } from "node:fs";
 import { resolve } from "node:path";
 import { SCRIPTS_FOLDER } from "./block-script.ts";
-import type { XenConfig } from "./config.ts";
 import { HOOKS_FOLDER, THEIRS } from "./vif-script.ts";
 
 const SCRIPTS = [...THEIRS, `${HOOKS_FOLDER}/*.hook`];
 
-/** Returns a warning if a card has a VLAN, and none of this host's scripts mentions VLANs. */
-export function unappliedVlans({ vifs }: XenConfig, folder: string = SCRIPTS_FOLDER): string[] {
+/** Returns the reason for a refusal if a card has a VLAN, and none of this host's scripts mentions VLANs. */
+export function unappliedVlans({ vifs }: { vifs: readonly { vlan?: string }[] }, folder: string = SCRIPTS_FOLDER): string[] {
   const vlans = vifs.flatMap(({ vlan }) => vlan ?? []);
   if (vlans.length === 0) return [];
   if (globSync(SCRIPTS, { cwd: folder }).some((name) => mentionsVlans(resolve(folder, name)))) return [];
   return [
-    `its scripts in ${folder} ignore vlan=${vlans[0]}, so the guest would be in the bridge's default VLAN (the guide for Xen has a hook that applies it)`,
+    `the scripts in ${folder} ignore vlan=${vlans[0]}, so the guest would be in the bridge's default VLAN (the guide for Xen has a hook that applies it)`,
   ];
 }
 

@@ -37,7 +37,7 @@ import { xenFiles } from "./boot-files.ts";
 import { changedXenSettings } from "./changed-settings.ts";
 import { xenCommonCpu } from "./common-cpu.ts";
 import { largestBytes, parseXenConfig, type XenConfig, type XenHostOptions } from "./config.ts";
-import { removeConfig, showConfig } from "./config-file.ts";
+import { CONFIG_MODE, removeConfig, showConfig } from "./config-file.ts";
 import { type XenCapNote, xenCpuCap } from "./cpu-cap.ts";
 import {
   balloonOf,
@@ -192,15 +192,14 @@ export class XenHypervisor implements Hypervisor, Compatibility {
   }
 
   async start(spec: DomainSpec): Promise<void> {
-    const [ignored] = await settingsIgnored(this.#xl, parseXenConfig(spec.config));
-    if (ignored !== undefined) throw badSpec("config", ignored);
+    await this.#refuseIgnored(spec);
     const text = await this.#textOf(spec);
     await this.#makeRoom(spec);
     installBlockScript();
     const folder = this.#folder(spec.id);
     await folder.create(spec.id, { mode: "boot", spec });
     const path = join(folder.path, "xl.cfg");
-    await writeFile(path, text);
+    await writeFile(path, text, { mode: CONFIG_MODE });
     try {
       await this.#disks.of(spec).attach();
       this.#connected.add(spec.id);
@@ -445,7 +444,7 @@ export class XenHypervisor implements Hypervisor, Compatibility {
     arriving: DomainSpec,
   ): Promise<IncomingMemory> {
     checkXenSpec(spec);
-    parseXenConfig(spec.config);
+    await this.#refuseIgnored(spec);
     await this.#makeRoom(arriving);
     // In a live import the two differ, and the original has the name until the copy takes over.
     if (arriving === spec) await this.#xl.refuseNamesake(spec);
@@ -497,6 +496,11 @@ export class XenHypervisor implements Hypervisor, Compatibility {
       memoryBytes: spec.memoryBytes,
       devices: this.#disks.of(spec).describe(),
     };
+  }
+
+  async #refuseIgnored(spec: DomainSpec): Promise<void> {
+    const [ignored] = await settingsIgnored(this.#xl, parseXenConfig(spec.config));
+    if (ignored !== undefined) throw badSpec("config", ignored);
   }
 
   /** Removes what is left in Xen of a VM that is off. Throws HYPERVISOR_DOMAIN_EXISTS if it is not off. */
@@ -645,7 +649,7 @@ export class XenHypervisor implements Hypervisor, Compatibility {
       return;
     }
     const path = join(folder.path, "xl.cfg");
-    await writeFile(path, await this.#textOf(spec));
+    await writeFile(path, await this.#textOf(spec), { mode: CONFIG_MODE });
     this.#rebooting.add(id);
     try {
       await this.#xl.destroy(domid);

@@ -156,7 +156,16 @@ const TAKERS: Record<string, Taker> = {
     // Let xl choose a free VNC display: on another host, another VM may have the present one.
     carry(draft, "vncunused", 1);
   },
+  vncpasswd: (value, draft) => {
+    // xl takes the digits of a number as they are written, and our parser has lost its leading zeroes.
+    if (typeof value !== "string") throw new XlRefusal("vncpasswd is not a string", "put the value into quotes");
+    if (value !== "" && !carry(draft, "vncpasswd", value))
+      throw new XlRefusal("vncpasswd is too long, or has control characters", "choose another password");
+  },
   vfb: (value, draft) => {
+    // Do not quote the value, which may contain a password.
+    if (typeof value !== "object" || value.some((each) => typeof each !== "string"))
+      throw new XlRefusal("vfb is not a list of strings", 'write it as vfb = [ "vnc=1" ]');
     const [first, ...others] = listOf(value);
     if (others.length > 0)
       throw new XlRefusal("more than one screen is not supported", "keep only the first entry of vfb");
@@ -309,9 +318,11 @@ function afterFailure(value: XlValue, key: string, { notes }: Draft): "destroy" 
 
 /** Takes over the settings for the screen of a PV guest, such as `vnc=1, keymap=de`. */
 function takeScreen(text: string, draft: Draft): void {
-  const fields = text.split(",").map((part) => part.split("=").map((word) => word.trim()));
   carry(draft, "vnc", 1);
-  for (const [key = "", value = ""] of fields) {
+  for (const field of text.split(",")) {
+    const [, key = "", rest = ""] = /^\s*(\w*)\s*=?(.*)$/s.exec(field) ?? [];
+    // A password may have blanks at its ends.
+    const value = key === "vncpasswd" ? rest : rest.trim();
     // Ignore `type=vnc`, which only older files contain.
     if (key === "" || key === "type") continue;
     if (/^(?:vnc\w*|sdl|keymap)$/.test(key)) take({ key, value, line: 0 }, draft);

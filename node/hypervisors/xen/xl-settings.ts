@@ -40,8 +40,6 @@ export const LEFT_OUT: Record<string, string> = {
   vif2: "xl ignores it, too",
   vncviewer: "`xl vncviewer` opens a viewer",
   sdl: "a window on a host's own screen cannot move; use vnc = 1",
-  vncpasswd:
-    "a VM's settings are sent to other hosts, so they hold no password; only dom0 itself reaches the screen, as with `ssh -L`",
   cpus: "`xl vcpu-pin` pins the VM to processors where it is",
   cpus_soft: "`xl vcpu-pin` pins the VM to processors where it is",
   pool: "`xl cpupool-migrate` puts the VM into a pool where it is",

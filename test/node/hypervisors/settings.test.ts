@@ -1,5 +1,6 @@
 import { expect, test } from "vitest";
 import { METHODS } from "../../../node/contract/methods.ts";
+import { traitsOf } from "../../../node/hypervisors/kinds.ts";
 import { parseQemuConfig } from "../../../node/hypervisors/qemu/config.ts";
 import { parseXenConfig } from "../../../node/hypervisors/xen/config.ts";
 
@@ -22,6 +23,13 @@ test.each(["00:16:3E:0A:00:01", "00-16-3e-0a-00-01", " 00:16:3e:0a:00:01 "])(
     });
   },
 );
+
+test("a Xen VM's settings are shown without its screen's password", () => {
+  const { withoutSecrets } = traitsOf("xen");
+  const shown = withoutSecrets(JSON.stringify({ cpus: 2, options: { vnc: 1, vncpasswd: "secret" } }));
+  expect(JSON.parse(shown)).toEqual({ cpus: 2, options: { vnc: 1 } });
+  expect(withoutSecrets("")).toBe("");
+});
 
 test.each<[settings: object, said: string]>([
   [{ options: { vnc: true } }, "options.vnc: must be 1 or 0"],

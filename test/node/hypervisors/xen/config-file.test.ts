@@ -1,4 +1,4 @@
-import { existsSync, mkdtempSync, readFileSync, rmSync, writeFileSync } from "node:fs";
+import { existsSync, mkdtempSync, readFileSync, rmSync, statSync, writeFileSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { afterEach, beforeEach, describe, expect, it } from "vitest";
@@ -20,6 +20,7 @@ afterEach(() => rmSync(root, { recursive: true }));
 describe("in the host's folder of xl configurations", () => {
   it("a domain's xl configuration warns against starting it with xl, and is removed with the domain", () => {
     expect(placeConfig(place, TEXT)).toBe(true);
+    expect(statSync(join(place.folder, "web.cfg")).mode & 0o777).toBe(0o600);
     expect(readFileSync(path, "utf8")).toContain("`sojourn start web`, and neither xl create nor xl migrate");
     expect(readFileSync(path, "utf8").endsWith(TEXT)).toBe(true);
     removeConfig(place);

@@ -158,7 +158,7 @@ test("a VM that is off needs its bridges, and a Xen that knows its VLAN", async 
       { config },
       NEEDS_WHEN_OFF,
     );
-  const noScript = { text: expect.stringContaining("ignore vlan=20"), isFatal: false };
+  const noScript = { text: expect.stringContaining("ignore vlan=20"), isFatal: true };
   expect(await on("4.17")).toEqual([
     { text: expect.stringContaining("no bridge lan"), isFatal: true },
     { text: expect.stringContaining("would ignore the VM's setting vlan"), isFatal: true },

@@ -217,8 +217,12 @@ describe("when a Xen domain arrives with its xl configuration", () => {
 describe("when an arriving guest has settings of a newer Xen", () => {
   const attached = { ...CONFIG, nics: [NIC, { devid: 1, mac: OTHER_MAC, bridge: "br8", vlan: "20" }] };
 
-  it("a card keeps its VLAN, and is left to Xen's own script", () => {
-    const deps = { spec: SPEC, host: { ...HOST, vifScript: "vif-sojourn" }, mayJoin: () => true };
+  it("a card keeps its VLAN or is refused, and is left to Xen's own script", () => {
+    const scriptsFolder = mkdtempSync(join(tmpdir(), "sojourn-scripts-"));
+    onTestFinished(() => rmSync(scriptsFolder, { recursive: true }));
+    const deps = { spec: SPEC, host: { ...HOST, vifScript: "vif-sojourn" }, mayJoin: () => true, scriptsFolder };
+    expect(() => ownConfig(JSON.stringify(attached), deps)).toThrow("ignore vlan=20");
+    writeFileSync(join(scriptsFolder, "vif-bridge"), 'bridge vlan add dev "$dev" vid "$vlan"\n');
     expect(ownConfig(JSON.stringify(attached), deps)).toContain(
       `"script=vif-sojourn, mac=${MAC}, bridge=br7, devid=0", "mac=${OTHER_MAC}, bridge=br8, type=vif, vlan=20, devid=1"`,
     );

@@ -8,7 +8,7 @@ import { unappliedVlans } from "../../../../node/hypervisors/xen/vlan-scripts.ts
 const withCard = (card: object) =>
   parseXenConfig(JSON.stringify({ vifs: [{ mac: "00:16:3e:00:00:01", ...card }] }));
 
-test("a card's VLAN gets a warning until a hook of the host applies it", () => {
+test("a card's VLAN is refused until a hook of the host applies it", () => {
   const folder = mkdtempSync(join(tmpdir(), "sojourn-scripts-"));
   onTestFinished(() => rmSync(folder, { recursive: true }));
   writeFileSync(join(folder, "vif-bridge"), 'add_to_bridge "$bridge" "$dev"\n');

@@ -173,12 +173,24 @@ describe("when an xl configuration is imported", () => {
     expect(() => importXl(text, { defaults: { backend: "net" } })).toThrow(/vif\.default\.backend in/);
   });
 
-  it("the import lets a screen listen on the host itself only, and leaves out its password", () => {
-    const screen = "vfb = [ 'type=vnc,vnclisten=0.0.0.0,vncpasswd=secret,vncdisplay=2,keymap=de' ]";
+  it("the import lets a screen listen on the host itself only, and keeps its password", () => {
+    const screen = "vfb = [ 'type=vnc,vnclisten=0.0.0.0,vncpasswd=secret=1 ,vncdisplay=2,keymap=de' ]";
     const { config, notes } = importXl(`${WEB}${screen}`);
     expect(config.options).toMatchObject({ vnc: 1, vnclisten: "127.0.0.1", vncdisplay: 2, keymap: "de" });
-    expect(JSON.stringify([config, notes])).not.toContain("secret");
+    expect(config.options?.vncpasswd).toBe("secret=1 ");
+    expect(notes.join()).not.toContain("secret");
     expect(notes.join()).toContain("listens on 127.0.0.1 and not on 0.0.0.0");
+    expect(importXl(`${WEB}vncpasswd = ""`).config.options?.vncpasswd).toBeUndefined();
+  });
+
+  it.each([
+    "vncpasswd = 4711",
+    "vncpasswd = [ '4711' ]",
+    "vncpasswd = '4711\\n'",
+    "vfb = 'vncpasswd=4711'",
+    "vfb = [ [ 'vncpasswd=4711' ] ]",
+  ])("the import refuses %s without quoting the password", (line) => {
+    expect(() => importXl(`${WEB}${line}`)).toThrow(/^line \d+: (?:vncpasswd|vfb) \D+$/);
   });
 
   it("the import keeps the CD-ROM drives of an HVM domain, with images from the folder of kernels", () => {
