@@ -328,7 +328,7 @@ function buildApi(host: Host, built: DaemonDeps, { usableKinds, doubts }: Known)
   const { peers, placements, membership } = gossip;
   const { hostId } = identity;
   const { hostName } = names;
-  const http = new HttpInterface(config.http);
+  const http = new HttpInterface(config);
   const deps: ApiDeps = {
     ...names,
     migrationsAtOnceMax: config.migration.atOnceMax,

@@ -210,7 +210,8 @@ function commandsOf({ undo }: SetupOptions, forXen: boolean): { before: string[]
   // Stop the units before their files are removed. Stopping `sojourn-domains` normally shuts the host's VMs down. Here
   // it finds none, because `--undo` is refused while the host has a running VM.
   if (undo) {
-    const stop = ["systemctl", "stop", "sojourn-domains.service", "sojourn.service"];
+    // A pattern may match no unit, as on a host that an earlier version has set up.
+    const stop = ["systemctl", "stop", "sojourn-domains.service", "sojourn.service", "sojourn-port*"];
     return { before: hasSystemd ? [stop] : [], after: reload };
   }
   return { before: [], after: [...reload, ...(forXen ? [["modprobe", "nbd"]] : [])] };

@@ -2,7 +2,7 @@
 
 import { existsSync } from "node:fs";
 import { join } from "node:path";
-import type { Command, Option } from "commander";
+import { type Command, Option } from "commander";
 import type { Doubt } from "../config/config-doubts.ts";
 import { keyFile } from "../config/data-folder.ts";
 import { checkNamed, checkPrivate } from "../config/private-folder.ts";
@@ -11,7 +11,7 @@ import { NodeError } from "../errors/errors.ts";
 import { addCommand } from "./command.ts";
 import { printFailure } from "./output.ts";
 
-type UpOptions = { dataDir?: string; trustFolder?: boolean; existingHost?: boolean } & Record<
+type UpOptions = { dataDir?: string; trustFolder?: boolean; existingHost?: boolean; holdPort?: boolean } & Record<
   string,
   unknown
 >;
@@ -37,6 +37,8 @@ export function addUp(program: Command, configFlags: readonly Option[]): void {
     "--existing-host",
     "refuse a folder without a host's key, such as a mount point with nothing mounted",
   );
+  // For the unit `sojourn-port`: starts no daemon, only a process that holds the HTTP port.
+  command.addOption(new Option("--hold-port").hideHelp());
   command.action(up);
 }
 
@@ -52,7 +54,7 @@ export async function loadConfigFlags(): Promise<readonly Option[]> {
   return flagsOf(NodeConfigSchema);
 }
 
-async function up({ trustFolder = false, existingHost = false, ...options }: UpOptions): Promise<void> {
+async function up({ trustFolder = false, existingHost = false, holdPort = false, ...options }: UpOptions): Promise<void> {
   const { loadConfig } = await import("../config/config-file.ts");
   const dataDir = dataFolder(options.dataDir ?? defaultDataDir());
   if (existingHost && !existsSync(keyFile(dataDir))) {
@@ -64,9 +66,20 @@ async function up({ trustFolder = false, existingHost = false, ...options }: UpO
   }
   if (!trustFolder) await checkPrivate(dataDir);
   const { config, doubts } = await loadConfig(dataDir, options);
+  if (holdPort) return holdHttpPort(config.http.listen);
   if (!trustFolder) await checkNamed(config);
   const daemon: string = "../daemon.ts";
   const { runDaemon } = (await import(daemon)) as DaemonModule;
   const { usableKinds } = await import("./doctor/hypervisors.ts");
   await runDaemon(config, { usableKinds: () => usableKinds(config), doubts });
+}
+
+async function holdHttpPort(listen: string): Promise<void> {
+  const { parseListen } = await import("../config/listen.ts");
+  const { holdPort } = await import("../system/held-port.ts");
+  const address = parseListen(listen);
+  if (address === undefined || address.port === 0) return;
+  await holdPort(address).catch((cause: Error) => {
+    throw new NodeError("LISTEN_FAILED", { reason: cause.message }, { cause });
+  });
 }

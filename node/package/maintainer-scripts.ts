@@ -12,6 +12,7 @@ import { ALLOW_ALL_WRITES } from "../hypervisors/read-only-volumes.ts";
 import { blockScriptEntry } from "../hypervisors/xen/block-script.ts";
 import { vifScriptEntry } from "../hypervisors/xen/vif-script.ts";
 import { MARK } from "../system/marked-file.ts";
+import { PORT_UNIT } from "../system/own-unit.ts";
 import type { HostFiles } from "./host-files.ts";
 
 const UNITS = `${DAEMON_UNIT} ${DOMAINS_UNIT}`;
@@ -74,7 +75,7 @@ const STOP = `  ${PACKAGED_PROGRAM} down --all --if-unneeded
     mkdir -p "$drop_in"
     printf '[Service]\\nExecStop=\\nExecStopPost=\\n' >"$drop_in/removed.conf"
     systemctl daemon-reload || true
-    systemctl stop ${UNITS} || true
+    systemctl stop ${UNITS} ${PORT_UNIT} || true
     rm -rf "$drop_in"
   fi
   # Copies on logical volumes are still read-only if no daemon has run since the boot.

@@ -154,6 +154,16 @@ async function variablesIn(name: string): Promise<string[]> {
   return variables.filter((variable) => /^(UN)?DRAIN_OPTIONS=/.test(variable)).sort();
 }
 
+/** Uses the HTTP port as another user of the test's host. Returns "done", or the error's code. */
+async function tryHttpPort(how: "listen" | "connect"): Promise<string> {
+  const program = `
+    process.setuid(65534);
+    const [net, end] = [require("node:net"), (text) => process.stdout.write(text, () => process.exit())];
+    ${how === "listen" ? "net.createServer()" : "new net.Socket()"}.on("error", ({ code }) => end(code))
+      .${how}({ host: "127.0.0.1", port: 4700, reusePort: true }, () => end("done"));`;
+  return (await run(inHost(process.execPath), "-e", program)).stdout;
+}
+
 async function stateOf(domain: string): Promise<string> {
   const { stdout } = await run("sojourn", "show", domain, "--json");
   return (JSON.parse(stdout) as { state: string }).state;
@@ -194,7 +204,12 @@ test.skipIf(!canBoot)(
       "root=/srv/lost.img",
     );
     const guest = (await run("pgrep", "-f", "guest-process")).stdout;
-    await run("systemctl", "restart", "sojourn");
+    expect(await tryHttpPort("connect")).toBe("done");
+    const holder = async () => (await run("systemctl", "show", "-P", "ActiveState", "sojourn-port")).stdout;
+    await until("the port is held", async () => (await holder()) === "active\n" || undefined);
+    await run("systemctl", "stop", "sojourn");
+    expect([await tryHttpPort("listen"), await tryHttpPort("connect")]).toEqual(["EADDRINUSE", "ECONNREFUSED"]);
+    await run("systemctl", "start", "sojourn");
     await until("the daemon answers again", () => stateOf("web").catch(() => undefined), {
       timeoutMs: TIMEOUT_MS / 3,
     });

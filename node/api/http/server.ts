@@ -46,6 +46,11 @@ export type HttpServerOptions = {
   names: readonly string[];
   tls: { certificate: string; key: string } | undefined;
   handshakeTimeoutMs?: number;
+  /**
+   * Set if a process of the same user holds the port while the daemon is down (held-port.ts). `renew` is called when the
+   * server has its port, which may be a new one.
+   */
+  holder?: { renew(): void } | undefined;
 };
 
 const HEADERS_SIZE_MAX = 16 << 10;
@@ -200,11 +205,13 @@ export class HttpServer {
   /** Listens on the port. Returns false if another program has it. Throws LISTEN_FAILED. */
   async #listen(port: number): Promise<boolean> {
     const { host } = this.#options;
+    const holder = port === 0 ? undefined : this.#options.holder;
     const onError = ({ message }: Error): void =>
       this.#log.warn("an HTTP connection failed", { reason: message });
     this.#server.removeAllListeners("error");
     try {
-      await listening(this.#server, { host, port }, onError);
+      await listening(this.#server, { host, port, reusePort: holder !== undefined }, onError);
+      holder?.renew();
       return true;
     } catch (error) {
       if ((error as NodeJS.ErrnoException).code === "EADDRINUSE") return false;

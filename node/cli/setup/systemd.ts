@@ -1,7 +1,8 @@
 /**
- * The two systemd units of a host. `sojourn.service` is the daemon: it may be restarted at any time, and guests do not
+ * The systemd units of a host. `sojourn.service` is the daemon: it may be restarted at any time, and guests do not
  * notice. `sojourn-domains.service` starts the VMs when the host boots, and shuts them down or moves them away (drains
- * them) when the host shuts down.
+ * them) when the host shuts down. `sojourn-port.service` keeps the HTTP port from other users while the daemon is down.
+ * A socket unit would do that too, but any client would then start a daemon that the operator has stopped.
  *
  * systemd stops units in the reverse order of their start. So at a shutdown, the VMs are drained while the daemon still
  * serves their virtual disks. Then the daemon ends, and neither xendomains nor libvirt-guests finds a VM of Sojourn
@@ -13,6 +14,7 @@ import { keyFile } from "../../config/data-folder.ts";
 import { HOOKS } from "../../config/hooks-folder.ts";
 import { hostPaths } from "../../config/host-paths.ts";
 import { MARK, withChecksum } from "../../system/marked-file.ts";
+import { PORT_UNIT } from "../../system/own-unit.ts";
 import type { HostEntry } from "./host-entries.ts";
 
 export type UnitOptions = {
@@ -66,6 +68,7 @@ export function unitEntries(options: UnitOptions): HostEntry[] {
   return [
     file(DAEMON_UNIT, daemonUnit(options), "the daemon as a service"),
     file(DOMAINS_UNIT, domainsUnit(options), "VMs drained before a shutdown, and back after a boot"),
+    file(PORT_UNIT, portUnit(options), "the HTTP port stays taken while the daemon is down"),
     enabled(DAEMON_UNIT, "the daemon starts with the host"),
     enabled(DOMAINS_UNIT, "the VMs follow it"),
     { kind: "folder", path: dataDir, mode: 0o700, what: "the data folder" },
@@ -89,7 +92,7 @@ function daemonUnit({ program, dataDir }: UnitOptions): string {
   return `# ${MARK} ${toType`systemctl edit ${DAEMON_UNIT}`} keeps yours.
 [Unit]
 Description=Sojourn: moves running domains from host to host
-Wants=network-online.target
+Wants=network-online.target ${PORT_UNIT}
 After=network-online.target ${ZVOLS_TARGET} ${XEN_UNITS.join(" ")}
 # At a shutdown, this unit deactivates unused logical volumes. The daemon reads their write counters first.
 After=blk-availability.service
@@ -112,6 +115,8 @@ KillMode=process
 OOMPolicy=continue
 TimeoutStopSec=90
 LimitNOFILE=65536
+# A core dump of the daemon or of a guest's process would put the guest's memory on the disk.
+LimitCORE=0
 # No other user reads what the daemon writes. Hooks have the usual mask: they may write files for other programs.
 UMask=0077
 Environment=SOJOURN_HOOK_UMASK=0022
@@ -119,6 +124,25 @@ TasksMax=infinity
 
 [Install]
 WantedBy=${TARGET}
+`;
+}
+
+function portUnit({ program, dataDir }: UnitOptions): string {
+  return `# ${MARK} ${toType`systemctl edit ${PORT_UNIT}`} keeps yours.
+[Unit]
+Description=Sojourn: keeps the HTTP port from other users while the daemon is down
+# Before users can start programs. The daemon does not wait for this unit.
+Before=systemd-user-sessions.service cron.service atd.service
+ConditionPathExists=${keyFile(dataDir).replaceAll("%", "%%")}
+# Each start of the daemon restarts this unit.
+StartLimitIntervalSec=0
+
+[Service]
+Type=forking
+ExecStart=${commandLine([...program, "up", "--data-dir", dataDir, "--hold-port"])}
+# Another program may have the port for a while.
+Restart=on-failure
+RestartSec=30
 `;
 }
 

@@ -46,3 +46,7 @@ test("the daemon's systemd unit hides the daemon's files from other users, and n
   expect(unit).toMatchObject({ text: expect.stringMatching(/^UMask=0077$/m) });
   expect(unit).toMatchObject({ text: expect.stringMatching(/^Environment=SOJOURN_HOOK_UMASK=0022$/m) });
 });
+
+test("the daemon and its guests write no core dumps", () => {
+  expect(unitText(DAEMON_UNIT)).toMatch(/^LimitCORE=0$/m);
+});
