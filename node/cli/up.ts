@@ -11,10 +11,12 @@ import { NodeError } from "../errors/errors.ts";
 import { addCommand } from "./command.ts";
 import { printFailure } from "./output.ts";
 
-type UpOptions = { dataDir?: string; trustFolder?: boolean; existingHost?: boolean; holdPort?: boolean } & Record<
-  string,
-  unknown
->;
+type UpOptions = {
+  dataDir?: string;
+  trustFolder?: boolean;
+  existingHost?: boolean;
+  holdPort?: boolean;
+} & Record<string, unknown>;
 
 /**
  * The module that contains the daemon. It is loaded only by `up`. `runDaemon` resolves when the daemon has stopped.
@@ -54,7 +56,12 @@ export async function loadConfigFlags(): Promise<readonly Option[]> {
   return flagsOf(NodeConfigSchema);
 }
 
-async function up({ trustFolder = false, existingHost = false, holdPort = false, ...options }: UpOptions): Promise<void> {
+async function up({
+  trustFolder = false,
+  existingHost = false,
+  holdPort = false,
+  ...options
+}: UpOptions): Promise<void> {
   const { loadConfig } = await import("../config/config-file.ts");
   const dataDir = dataFolder(options.dataDir ?? defaultDataDir());
   if (existingHost && !existsSync(keyFile(dataDir))) {

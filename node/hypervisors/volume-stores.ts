@@ -121,6 +121,11 @@ class VolumeGroup implements VolumeStore {
       throw processFailed(
         `${this.title} does not zero new blocks; ${toType`lvchange --zero y ${`${this.#group}/${this.#thinPool}`}`} turns that on`,
       );
+    // LVM cannot tell how full an inactive pool is.
+    if (!usedPercent)
+      throw processFailed(
+        `${this.title} is not active, so its free space is unknown; ${toType`lvchange --activate y ${`${this.#group}/${this.#thinPool}`}`} activates it`,
+      );
     return { ...state, freeBytes: Math.floor(Number(size) * (1 - Number(usedPercent) / 100)), isThin: true };
   }
 

@@ -31,7 +31,10 @@ export async function holdPort(address: { host: string; port: number }): Promise
   const fd = boundSocket(address);
   try {
     // `sleep` takes hardly any memory, and an update does not replace it.
-    const holder = spawn("sleep", ["infinity"], { stdio: ["ignore", "ignore", "ignore", fd], detached: true });
+    const holder = spawn("sleep", ["infinity"], {
+      stdio: ["ignore", "ignore", "ignore", fd],
+      detached: true,
+    });
     await once(holder, "spawn");
     holder.unref();
     return holder.pid!;
@@ -51,7 +54,9 @@ function boundSocket({ host, port }: { host: string; port: number }): number {
   const fd: number = calls.socket(family, STREAM, 0);
   const isBound =
     fd >= 0 &&
-    [SO_REUSEPORT, IP_FREEBIND].every(({ level, name }) => options.set(fd, level, name, Int32Array.of(1), 4) === 0) &&
+    [SO_REUSEPORT, IP_FREEBIND].every(
+      ({ level, name }) => options.set(fd, level, name, Int32Array.of(1), 4) === 0,
+    ) &&
     calls.bind(fd, address, sizeBytes) === 0;
   if (isBound) return fd;
   const reason = getSystemErrorMessage(-calls.errno());

@@ -15,6 +15,7 @@ import { openFile } from "../files/byte-file.ts";
 import { deviceNumberOf, queueSettingOf, readSysfs, sysfsOfNumber } from "../files/device-number.ts";
 import { isThinVolume } from "../files/lower-layers.ts";
 import { sizeOfDescriptor } from "../files/path-size.ts";
+import { poolZeroes } from "../files/thin-pool.ts";
 import { type Completion, checkRange, type Extent } from "./block-store.ts";
 import { DeviceZeroes } from "./device-zeroes.ts";
 import { FdBlockStore } from "./fd-block-store.ts";
@@ -27,6 +28,9 @@ export class DeviceBlockStore extends FdBlockStore {
   readonly #punchesHoles: boolean;
   /** The operator's thin volumes keep the chunks that they have. Only those that Sojourn has created give them back. */
   readonly #isOwnThinVolume: boolean;
+  /** The device's folder in sysfs, if it is a thin volume. */
+  readonly #thinVolume: string | undefined;
+  #maySkipZeroes: Promise<boolean> | undefined;
   #zeroes: DeviceZeroes | undefined;
 
   private constructor(path: string, options: { fd: number; sizeBytes: number; readOnly: boolean }) {
@@ -36,8 +40,10 @@ export class DeviceBlockStore extends FdBlockStore {
     this.#punchesHoles = ["write_zeroes_max_bytes", "discard_max_bytes"].every(
       (limit) => queueSettingOf(sysfs, limit) !== "0",
     );
+    this.#thinVolume = isThinVolume(sysfs) ? sysfs : undefined;
     // The mapper's name is GROUP-VOLUME, with each hyphen of the two names doubled.
-    this.#isOwnThinVolume = isThinVolume(sysfs) && /[^-]-sojourn--/.test(readSysfs(`${sysfs}/dm/name`) ?? "");
+    this.#isOwnThinVolume =
+      this.#thinVolume !== undefined && /[^-]-sojourn--/.test(readSysfs(`${sysfs}/dm/name`) ?? "");
   }
 
   /**
@@ -72,7 +78,18 @@ export class DeviceBlockStore extends FdBlockStore {
     const fd = this.writableFd("writeZeroes");
     const device = { fd, threads: this.threads, write: this.writeBytes.bind(this) };
     const zeroes = (this.#zeroes ??= new DeviceZeroes(device, { mayDiscard: this.#isOwnThinVolume }));
-    return this.inOrder(offset, length, () => zeroes.zero(offset, length));
+    return this.inOrder(offset, length, async () => {
+      if (await (this.#maySkipZeroes ??= this.#keepsZeroes())) await zeroes.zero(offset, length);
+      else await this.zeroBytes(offset, length, { mayUnmap: false });
+    });
+  }
+
+  /**
+   * Whether a block that reads as zero stays so. In a pool that does not zero, a write to a part of a new chunk uncovers
+   * old data in its rest. Sojourn creates volumes only in pools that zero.
+   */
+  async #keepsZeroes(): Promise<boolean> {
+    return this.#thinVolume === undefined || ((await poolZeroes(this.#thinVolume)) ?? this.#isOwnThinVolume);
   }
 
   override trim(offset: number, length: number): Completion {

@@ -208,7 +208,10 @@ test.skipIf(!canBoot)(
     const holder = async () => (await run("systemctl", "show", "-P", "ActiveState", "sojourn-port")).stdout;
     await until("the port is held", async () => (await holder()) === "active\n" || undefined);
     await run("systemctl", "stop", "sojourn");
-    expect([await tryHttpPort("listen"), await tryHttpPort("connect")]).toEqual(["EADDRINUSE", "ECONNREFUSED"]);
+    expect([await tryHttpPort("listen"), await tryHttpPort("connect")]).toEqual([
+      "EADDRINUSE",
+      "ECONNREFUSED",
+    ]);
     await run("systemctl", "start", "sojourn");
     await until("the daemon answers again", () => stateOf("web").catch(() => undefined), {
       timeoutMs: TIMEOUT_MS / 3,

@@ -259,11 +259,19 @@ describe.skipIf(!canRun)("the program xl, without Xen", () => {
     expect(readThere(text, spec)).toBe(key === "ms_vm_genid" ? read(write(specOf(domain))) : text);
   });
 
-  it("a PVH guest's screen keeps a password that looks like further settings", () => {
-    const passwd = 'a"\\,vnclisten=0.0.0.0';
-    const spec = specOf({ type: "pvh", kernel: "vmlinuz", options: { vnc: 1, vncpasswd: passwd, keymap: "de" } });
+  it("a PVH guest's screen keeps its password, which cannot bring in further settings", () => {
+    const withComma = specOf({ type: "pvh", options: { vnc: 1, vncpasswd: "a,vnclisten=0.0.0.0" } });
+    expect(() => write(withComma)).toThrow("may have a comma");
+    const passwd = ' a"\\=b ';
+    const spec = specOf({
+      type: "pvh",
+      kernel: "vmlinuz",
+      options: { vnc: 1, vncpasswd: passwd, keymap: "de" },
+    });
     const text = read(write(spec));
-    expect(JSON.parse(text).vfbs).toMatchObject([{ vnc: { listen: "127.0.0.1", passwd, findunused: "True" }, keymap: "de" }]);
+    expect(JSON.parse(text).vfbs).toMatchObject([
+      { vnc: { listen: "127.0.0.1", passwd, findunused: "True" }, keymap: "de" },
+    ]);
     expect(readThere(text, spec)).toBe(text);
   });
 

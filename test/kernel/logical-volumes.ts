@@ -13,6 +13,7 @@ import { exactState } from "../../node/data/replicas/copy-state.ts";
 import { ALLOW_ALL_WRITES } from "../../node/hypervisors/read-only-volumes.ts";
 import { NO_LOG } from "../../node/system/log.ts";
 import { BLOCK_SIZE_BYTES } from "../../protocol/units.ts";
+import { DeviceBlockStore } from "../../storage/blocks/device-block-store.ts";
 import { readSysfs, sysfsOf } from "../../storage/files/device-number.ts";
 import { SLOW_HOST_SETTINGS } from "../../testnet/hosts/nested-host.ts";
 import { newBootId } from "../../testnet/labs/week/boot-ids.ts";
@@ -32,6 +33,8 @@ const KINDS = {
 const WRITE = `printf '\\011' | dd of=${VOLUME} bs=${BLOCK_SIZE_BYTES} seek=300 conv=fsync status=none`;
 
 let hosts: DataHosts;
+/** The hosts that the present test has started. */
+let running: DataHosts | undefined;
 let alpha: RunningHost;
 let beta: RunningHost;
 let id: string;
@@ -67,7 +70,8 @@ before(() => {
 after(() => void sh(`umount ${BOOT_ID} && vgremove --force copies && losetup --detach ${loop}`));
 
 afterEach(async () => {
-  await hosts.stop();
+  await running?.stop();
+  running = undefined;
   sh("lvremove --yes copies/web");
 });
 
@@ -77,6 +81,7 @@ async function createOnAlpha(kind: keyof typeof KINDS = "thick"): Promise<void> 
     settings: SLOW_HOST_SETTINGS,
     log: { ...NO_LOG, warn: console.log, error: console.log },
   });
+  running = hosts;
   ({ alpha, beta } = hosts);
   for (const host of hosts.all) await host.start();
   id = await alpha.create({ vbds: [{ name: "root", path: VOLUME }] });
@@ -251,4 +256,24 @@ describe("the volume is writable", () => {
     await alpha.adopt(id);
     await alpha.write(id, { block: 2, byte: 3 });
   });
+});
+
+describe("zeroes on a thin volume", () => {
+  for (const [zero, usedPercent] of [
+    ["y", 0],
+    ["n", 100],
+  ] as const) {
+    test(`take ${usedPercent} % of its space after \`lvchange --zero ${zero}\``, async () => {
+      sh(`lvchange --yes --zero ${zero} copies/pool && lvcreate --yes ${KINDS.thin} --name web copies`);
+      // The kernel gets a changed table of the pool only at its next activation.
+      boot();
+      const store = DeviceBlockStore.open(VOLUME);
+      await store.writeZeroes(0, store.sizeBytes, { mayUnmap: true });
+      await store.flush();
+      await store.close();
+      const used = Number(sh("lvs --noheadings --options data_percent copies/web"));
+      sh("lvchange --yes --zero y copies/pool");
+      expect(used).toBe(usedPercent);
+    });
+  }
 });

@@ -51,7 +51,14 @@ async function bundle(folder: string): Promise<void> {
 }
 
 type Options = { suite?: string; only?: string; exchanges: number; dom0: Dom0; kernel: "stable" | "newest" };
-type Place = { folder: string; network: string; dom0: Dom0; packages: XenPackages; cacheDir: string; say: (what: string) => void };
+type Place = {
+  folder: string;
+  network: string;
+  dom0: Dom0;
+  packages: XenPackages;
+  cacheDir: string;
+  say: (what: string) => void;
+};
 
 async function start({ folder, network, dom0, packages, cacheDir, say }: Place): Promise<XenHost> {
   // The tests use the program's modules from the minimal system's image, also on Debian's system.

@@ -116,7 +116,8 @@ export class WriteTracker {
 
   #doubt(): string | undefined {
     if (!this.#isAttached()) return "the kernel's eBPF write tracker was removed";
-    if (missesIn(this.#folder) !== this.#missesAtBegin()) return "the kernel has skipped its eBPF write tracker";
+    if (missesIn(this.#folder) !== this.#missesAtBegin())
+      return "the kernel has skipped its eBPF write tracker";
     return undefined;
   }
 

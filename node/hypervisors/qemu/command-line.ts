@@ -69,7 +69,7 @@ export function qemuArguments(
     throw badSpec("config", reason);
   }
   return [
-    ...["-name", `guest=${spec.name.replaceAll(",", ",,")},debug-threads=on`, "-uuid", spec.id],
+    ...["-name", `guest=${spec.name.replaceAll(",", ",,")}`, "-uuid", spec.id],
     ...["-no-user-config", "-nodefaults", "-display", "none"],
     ...["-machine", config.machine, ...accelerationArguments(host, opened), "-cpu", config.cpuModel],
     ...["-smp", `cpus=${config.cpus}`, "-m", `size=${spec.memoryBytes / MIB}M`],
@@ -118,7 +118,7 @@ function openedSocketArguments(
   return [
     // QEMU ignores the path in `opaque`. It only shows people to which VM the process belongs.
     ...["-add-fd", `fd=${console},set=${CONSOLE_SET},opaque=${quoted(consoleLogPath)}`],
-    ...["-chardev", `socket,id=qmp0,fd=${control},server=on,wait=off`, "-mon", "chardev=qmp0,mode=control"],
+    ...["-chardev", `socket,id=qmp0,fd=${control},server=on,wait=off`, "-qmp", "chardev:qmp0"],
     "-chardev",
     `socket,id=serial0,fd=${serial},server=on,wait=off,logfile=/dev/fdset/${CONSOLE_SET},logappend=on`,
   ];
@@ -225,7 +225,7 @@ function nicArguments(
 export function netdevOf(backend: Nic["backend"]): string {
   switch (backend.type) {
     case "tap":
-      return `tap,ifname=${backend.interface},script=no,downscript=no`;
+      return `tap,ifname=${backend.interface},script=,downscript=`;
     case "bridge":
       return `bridge,br=${backend.bridge}`;
     case "stream":

@@ -4,9 +4,8 @@
  */
 
 import { statSync } from "node:fs";
-import { QUICK_MS, runProgram } from "../../system/run.ts";
 import type { QemuHostOptions } from "./config.ts";
-import { isOlder, versionIn } from "./version.ts";
+import { isOlder, versionOfProgram } from "./version.ts";
 
 export const KVM = "/dev/kvm";
 /** The first version of QEMU to which we pass /dev/kvm as a file descriptor. QEMU 7.2 refuses that. */
@@ -27,11 +26,7 @@ export async function kvmAccess(
 ): Promise<KvmAccess> {
   // If this host has no KVM, pass nothing: QEMU itself then reports that KVM is missing.
   if (acceleration !== "kvm" || device === undefined) return { isPassed: false };
-  // Ignore the error: if QEMU cannot be run, the start of the VM reports that.
-  const stdout = await runProgram(executable, ["--version"], { cwd: "/", timeoutMs: QUICK_MS }).catch(
-    () => "",
-  );
-  const version = versionIn(stdout);
+  const version = await versionOfProgram(executable);
   if (version === undefined || !isOlder(version, QEMU_PASSED_MIN)) return { isPassed: true };
   const isOpen = (device.mode & OPEN_TO_ALL) === OPEN_TO_ALL;
   return isOpen || device.gid === ROOTS_GROUP ? { isPassed: false } : { isPassed: false, gid: device.gid };

@@ -10,6 +10,7 @@ import type { QmpConnections, QmpLease } from "../qmp/qmp-connections.ts";
 import { bridgeTrouble } from "./bridge-helper.ts";
 import { kvmTrouble } from "./kvm-access.ts";
 import { machineTrouble } from "./new-machine.ts";
+import { versionOfProgram, withThreadNames } from "./version.ts";
 
 export type QemuExit = { code: number | null; signal: string | null };
 
@@ -45,7 +46,9 @@ export async function launchQemu(
   try {
     const limited = ["--signal=KILL", String(secondsMax), executable, ...args];
     const command =
-      secondsMax === undefined ? ([executable, args] as const) : (["timeout", limited] as const);
+      secondsMax === undefined
+        ? ([executable, withThreadNames(args, await versionOfProgram(executable))] as const)
+        : (["timeout", limited] as const);
     const child = await startChild(...command, {
       // Run QEMU in a session of its own, so that neither a terminal's signals nor the end of the daemon reach it.
       detached: true,

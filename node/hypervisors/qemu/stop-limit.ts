@@ -26,8 +26,12 @@ export function stopLimit(
 ): Record<string, number> {
   // QEMU stops the guest when it could send the rest of the memory within the downtime limit, at the given bandwidth. With a
   // limit of one millisecond, the bandwidth × 1 ms is the number of bytes.
-  if (canSetStopBytes(version))
-    return { "downtime-limit": 1, "avail-switchover-bandwidth": Math.ceil(bytes) * 1000 };
+  if (canSetStopBytes(version)) {
+    // Some versions from 10.1 on stop the guest without counting its dirty pages anew if their estimate equals the limit.
+    // An estimate is whole pages, so an odd limit never equals it.
+    const oddBytes = 2 * Math.floor(bytes / 2) + 1;
+    return { "downtime-limit": 1, "avail-switchover-bandwidth": oddBytes * 1000 };
+  }
   // An older QEMU assumes the rate of the last 100 ms. Without a bandwidth limit, use the shortest downtime limit, 1 ms,
   // although QEMU then often stops an idle guest before the freeze. With 0, it would stop any guest after the first pass.
   if (bandwidth === 0) return { "downtime-limit": 1 };

@@ -3,6 +3,7 @@
  * in Ubuntu 24.04.
  */
 
+import { QUICK_MS, runProgram } from "../../system/run.ts";
 import { HypervisorError } from "../errors.ts";
 import type { QmpClient, QmpVersion } from "../qmp/qmp-client.ts";
 
@@ -14,6 +15,7 @@ export const QEMU_MIN: Version = { major: 6, minor: 2 };
 export const QEMU_EMULATING_MIN: Version = { major: 9, minor: 0 };
 /** A QEMU older than this can crash when a disk that has an iothread is moved to our exports. */
 const QEMU_IOTHREADS_MIN: Version = { major: 7, minor: 0 };
+const QEMU_NAMED_THREADS_MIN: Version = { major: 11, minor: 0 };
 
 export function isOlder({ major, minor }: Version, than: Version): boolean {
   return major < than.major || (major === than.major && minor < than.minor);
@@ -28,6 +30,20 @@ export function textOf({ major, minor }: Version): string {
 export function versionIn(text: string | undefined): Version | undefined {
   const [, major, minor] = /version (\d+)\.(\d+)/.exec(text ?? "") ?? [];
   return major === undefined ? undefined : { major: Number(major), minor: Number(minor) };
+}
+
+/** Undefined if QEMU cannot be run, which the start of a VM then reports. */
+export async function versionOfProgram(executable: string): Promise<Version | undefined> {
+  return versionIn(
+    await runProgram(executable, ["--version"], { cwd: "/", timeoutMs: QUICK_MS }).catch(() => ""),
+  );
+}
+
+/** Lets QEMU name its threads, for tools such as `top`. Newer versions always do, and deprecate the option. */
+export function withThreadNames(args: readonly string[], version: Version | undefined): readonly string[] {
+  const at = args.indexOf("-name") + 1;
+  if (at === 0 || version === undefined || !isOlder(version, QEMU_NAMED_THREADS_MIN)) return args;
+  return args.with(at, `${args[at]},debug-threads=on`);
 }
 
 /** Says why a QEMU of this version cannot run VMs that move; undefined if it can. */

@@ -118,6 +118,10 @@ export const XenConfig = Settings.refine(({ type, backend }) => type !== "hvm" |
   // With the back end `qdisk`, QEMU would give an HVM guest a second, emulated device for each disk. We could not track
   // the writes to that device.
   error: "an HVM guest cannot use the disk backend qdisk",
+}).refine(({ type, options }) => type === "hvm" || !options.vncpasswd?.includes(","), {
+  path: ["options", "vncpasswd"],
+  // In the line `vfb`, a comma would end the password and begin another setting.
+  error: "only an HVM guest's password may have a comma",
 });
 export type XenConfig = z.infer<typeof XenConfig>;
 

@@ -8,7 +8,10 @@ import { HOOKS_FOLDER, THEIRS } from "./vif-script.ts";
 const SCRIPTS = [...THEIRS, `${HOOKS_FOLDER}/*.hook`];
 
 /** Returns the reason for a refusal if a card has a VLAN, and none of this host's scripts mentions VLANs. */
-export function unappliedVlans({ vifs }: { vifs: readonly { vlan?: string }[] }, folder: string = SCRIPTS_FOLDER): string[] {
+export function unappliedVlans(
+  { vifs }: { vifs: readonly { vlan?: string }[] },
+  folder: string = SCRIPTS_FOLDER,
+): string[] {
   const vlans = vifs.flatMap(({ vlan }) => vlan ?? []);
   if (vlans.length === 0) return [];
   if (globSync(SCRIPTS, { cwd: folder }).some((name) => mentionsVlans(resolve(folder, name)))) return [];

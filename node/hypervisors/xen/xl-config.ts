@@ -174,10 +174,11 @@ function optionLines(options: Readonly<Record<string, unknown>>, type: XenConfig
   if (type === "hvm" || options.vnc !== 1) return Object.entries(options).map(lineOf);
   const isScreen = ([key]: [string, unknown]): boolean => key.startsWith("vnc") || key === "keymap";
   const entries = Object.entries({ vnclisten: "127.0.0.1", vncunused: 1, ...options });
-  // In `vfb`, a comma would end the password and begin another setting. Without `vfb`, xl makes the same device itself.
-  if (options.vncpasswd !== undefined) return entries.map(lineOf);
   const screen = entries.filter(isScreen).map(([key, value]) => `${key}=${value}`);
-  return [...entries.filter((entry) => !isScreen(entry)).map(lineOf), `vfb = [ "${screen.join(", ")}" ]`];
+  return [
+    ...entries.filter((entry) => !isScreen(entry)).map(lineOf),
+    `vfb = [ ${JSON.stringify(screen.join(", "))} ]`,
+  ];
 }
 
 function vifOf(vif: Vif): string {

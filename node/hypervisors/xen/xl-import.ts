@@ -158,7 +158,8 @@ const TAKERS: Record<string, Taker> = {
   },
   vncpasswd: (value, draft) => {
     // xl takes the digits of a number as they are written, and our parser has lost its leading zeroes.
-    if (typeof value !== "string") throw new XlRefusal("vncpasswd is not a string", "put the value into quotes");
+    if (typeof value !== "string")
+      throw new XlRefusal("vncpasswd is not a string", "put the value into quotes");
     if (value !== "" && !carry(draft, "vncpasswd", value))
       throw new XlRefusal("vncpasswd is too long, or has control characters", "choose another password");
   },

@@ -78,6 +78,8 @@ export async function compile(source: string, target: string): Promise<void> {
 }
 
 const MODULE = /\.ko(?:\.xz)?$/;
+/** Only older kernels have and need these modules. */
+const FORMER_MODULES = ["crc32c_generic"];
 const MODULE_BYTES_MAX = 64 << 20;
 
 export type Module = { name: string; data: Buffer };
@@ -93,7 +95,7 @@ export async function modulesInOrder(folder: string, names: readonly string[]): 
   const ordered: Module[] = [];
   const add = async (name: string): Promise<void> => {
     const path = byName.get(name);
-    if (path === undefined && builtIn.includes(name)) return;
+    if (path === undefined && (builtIn.includes(name) || FORMER_MODULES.includes(name))) return;
     if (path === undefined) throw new Error(`the kernel's package has no module ${name}`);
     const file = basename(path, ".xz");
     if (ordered.some((module) => module.name === file)) return;

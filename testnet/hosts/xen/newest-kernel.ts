@@ -9,7 +9,10 @@ import { unpack, XEN_CACHE, type XenPackages } from "./packages.ts";
 export const NEWEST_CACHE: string = `${XEN_CACHE}-newest-kernel`;
 
 /** Returns `packages` with today's kernel. Downloads that unless it is in the cache folder already. */
-export async function withNewestKernel(packages: XenPackages, say: (what: string) => void): Promise<XenPackages> {
+export async function withNewestKernel(
+  packages: XenPackages,
+  say: (what: string) => void,
+): Promise<XenPackages> {
   const [folder, complete] = [join(NEWEST_CACHE, "kernel"), join(NEWEST_CACHE, "complete")];
   const apt = await Apt.open(join(NEWEST_CACHE, "apt"), UNSTABLE);
   await apt.update();
@@ -30,5 +33,5 @@ export async function withNewestKernel(packages: XenPackages, say: (what: string
   }
   const [release = ""] = await readdir(join(folder, "lib", "modules"));
   const modules = join(folder, "lib", "modules", release);
-  return { ...packages, complete, kernel: join(folder, "boot", `vmlinuz-${release}`), modules };
+  return { ...packages, complete, kernel: join(modules, "vmlinuz"), modules };
 }

@@ -26,6 +26,7 @@ import { isInstalled } from "../../../../testnet/harness/is-installed.ts";
 import { runSojourn } from "../run-sojourn.ts";
 
 const DAEMON_UNIT = "etc/systemd/system/sojourn.service";
+const PORT_UNIT = "etc/systemd/system/sojourn-port.service";
 const DOMAINS_UNIT = "etc/systemd/system/sojourn-domains.service";
 const SCRIPT = "etc/xen/scripts/block-sojourn";
 const hasVerify = isInstalled("systemd-analyze");
@@ -92,6 +93,7 @@ describe("when a Xen host is set up", () => {
     expect(steps.map(({ action, path }) => [action, path])).toEqual([
       ["rewrite", `/${DAEMON_UNIT}`],
       ["rewrite", `/${DOMAINS_UNIT}`],
+      ["rewrite", `/${PORT_UNIT}`],
     ]);
   });
 
@@ -133,7 +135,7 @@ describe("in the systemd units of a Xen host", () => {
       );
       const { status, stderr } = spawnSync(
         "systemd-analyze",
-        ["verify", "--man=no", join(root, DAEMON_UNIT), join(root, DOMAINS_UNIT)],
+        ["verify", "--man=no", join(root, DAEMON_UNIT), join(root, DOMAINS_UNIT), join(root, PORT_UNIT)],
         { encoding: "utf8" },
       );
       // systemd may complain about other units of this machine, but not about Sojourn's.

@@ -14,7 +14,7 @@ import { kvmAccess } from "../../../../node/hypervisors/qemu/kvm-access.ts";
 import { machinesOf, withMachine } from "../../../../node/hypervisors/qemu/new-machine.ts";
 import { QemuHypervisor } from "../../../../node/hypervisors/qemu/qemu-hypervisor.ts";
 import { stopLimit } from "../../../../node/hypervisors/qemu/stop-limit.ts";
-import { versionIn, whyTooOld } from "../../../../node/hypervisors/qemu/version.ts";
+import { versionIn, whyTooOld, withThreadNames } from "../../../../node/hypervisors/qemu/version.ts";
 import { QmpConnections } from "../../../../node/hypervisors/qmp/qmp-connections.ts";
 import { isInstalled } from "../../../../testnet/harness/is-installed.ts";
 import { type NbdVbds, serveVbds } from "../../test-guest/nbd-vbds.ts";
@@ -43,6 +43,16 @@ it("QEMU from 6.2 on is taken with KVM, and from 9.0 on without it", () => {
   ]);
 });
 
+it("only a QEMU before 11.0 is told to name its threads", () => {
+  const args = ["-name", "guest=web", "-S"];
+  expect(withThreadNames(args, { major: 10, minor: 2 })).toEqual([
+    "-name",
+    "guest=web,debug-threads=on",
+    "-S",
+  ]);
+  expect(withThreadNames(args, { major: 11, minor: 0 })).toEqual(args);
+});
+
 describe("when QEMU may stop a guest that moves", () => {
   const old = { major: 7, minor: 2 };
 
@@ -50,7 +60,7 @@ describe("when QEMU may stop a guest that moves", () => {
     const request = { bytes: 3 * MIB, bandwidth: 100 * MIB, measured: 1000 * MIB };
     expect(stopLimit({ major: 8, minor: 2 }, request)).toEqual({
       "downtime-limit": 1,
-      "avail-switchover-bandwidth": 3 * MIB * 1000,
+      "avail-switchover-bandwidth": (3 * MIB + 1) * 1000,
     });
     expect(stopLimit(old, request)).toEqual({ "downtime-limit": 30 });
   });

@@ -220,7 +220,12 @@ describe("when an arriving guest has settings of a newer Xen", () => {
   it("a card keeps its VLAN or is refused, and is left to Xen's own script", () => {
     const scriptsFolder = mkdtempSync(join(tmpdir(), "sojourn-scripts-"));
     onTestFinished(() => rmSync(scriptsFolder, { recursive: true }));
-    const deps = { spec: SPEC, host: { ...HOST, vifScript: "vif-sojourn" }, mayJoin: () => true, scriptsFolder };
+    const deps = {
+      spec: SPEC,
+      host: { ...HOST, vifScript: "vif-sojourn" },
+      mayJoin: () => true,
+      scriptsFolder,
+    };
     expect(() => ownConfig(JSON.stringify(attached), deps)).toThrow("ignore vlan=20");
     writeFileSync(join(scriptsFolder, "vif-bridge"), 'bridge vlan add dev "$dev" vid "$vlan"\n');
     expect(ownConfig(JSON.stringify(attached), deps)).toContain(

@@ -209,7 +209,7 @@ test("a released QEMU domain gets a QEMU command line with its own disks", async
   const { lines, vbds, file } = await release(await recordOf("qemu", '{"cpus":2}'));
   expect(file).toBeUndefined();
   expect(lines).toHaveLength(1);
-  expect(lines[0]).toMatch(/^this starts it: qemu-system-x86_64 -name guest=web,.*-serial mon:stdio$/);
+  expect(lines[0]).toMatch(/^this starts it: qemu-system-x86_64 -name guest=web .*-serial mon:stdio$/);
   for (const { path } of vbds) expect(lines[0]).toContain(`"filename":"${path}"`);
   expect(lines[0]).not.toMatch(/nbd|-qmp|pidfile|no-shutdown/);
 });
