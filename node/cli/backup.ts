@@ -20,9 +20,15 @@ type BackupOptions = ApiOptions & {
   run?: string;
   replaceNewer?: boolean;
   check?: boolean;
+  quiesce?: boolean;
   forget?: boolean;
 };
-type Wish = { domain: string; point?: string | undefined; since?: string | undefined };
+type Wish = {
+  domain: string;
+  point?: string | undefined;
+  since?: string | undefined;
+  quiesce?: boolean | undefined;
+};
 type Work = (backup: Backup, signal: AbortSignal) => Promise<void>;
 
 export function addBackup(program: Command): void {
@@ -53,10 +59,14 @@ export function addBackup(program: Command): void {
       "--since <point>",
       "the $POINT_ID of an earlier backup: NBD's context x-sojourn:changed has what was written since",
     )
+    .option(
+      "--quiesce",
+      "fail if the guest's file systems cannot be frozen (default: freeze them if its agent answers)",
+    )
     .option("--forget", "make no backup, and stop reporting this VM's backups so far as old or failed")
     .addHelpText("after", "\nWithout --to and --run, it serves the disks over NBD, read-only, until Ctrl-C.")
     .action((domain: string, options: BackupOptions) => {
-      const { to, run, point, since } = options;
+      const { to, run, point, since, quiesce } = options;
       if (to !== undefined && run !== undefined) throw new UsageError("use either --to or --run");
       if (to !== undefined && since !== undefined)
         throw new UsageError(
@@ -65,9 +75,9 @@ export function addBackup(program: Command): void {
       if (to === undefined && options.replaceNewer) throw new UsageError("--replace-newer needs --to");
       if (to === undefined && options.check) throw new UsageError("--check needs --to");
       if (to === "" || run === "") throw new UsageError(`--${to === "" ? "to" : "run"} is empty`);
-      if (options.forget && [to, run, point, since].some((each) => each !== undefined))
+      if (options.forget && [to, run, point, since, quiesce].some((each) => each !== undefined))
         throw new UsageError("--forget makes no backup, so it takes no other option");
-      return withClient(options, (client) => backUp(client, { domain, point, since }, options));
+      return withClient(options, (client) => backUp(client, { domain, point, since, quiesce }, options));
     });
 }
 
@@ -95,7 +105,7 @@ async function backUp(client: ControlClient, request: Wish, options: BackupOptio
   if (run === undefined) return void (await read(untilInterrupted(options)));
   return recorded(client, { domain }, async () => {
     const backup = await read(forEachDisk(run));
-    process.stderr.write(`${pointText(backup)} was read\n`);
+    process.stderr.write(`${pointText(backup)} was read${freezeText(backup)}\n`);
     return backup;
   });
 }
@@ -122,11 +132,21 @@ async function recorded(
  * Runs `work` while the daemon serves the disks. Resolves when the daemon confirms that all reads came from one
  * snapshot. If the daemon ends the backup early, `work`'s signal is aborted, and this rejects with the daemon's reason.
  */
-async function reading(client: ControlClient, { domain, point, since }: Wish, work: Work): Promise<Backup> {
+async function reading(
+  client: ControlClient,
+  { domain, point, since, quiesce }: Wish,
+  work: Work,
+): Promise<Backup> {
   const id = randomUUID();
   const served = Promise.withResolvers<Backup>();
   const over = new AbortController();
-  const params = { id, domain, ...(point !== undefined && { point }), ...(since !== undefined && { since }) };
+  const params = {
+    id,
+    domain,
+    ...(point !== undefined && { point }),
+    ...(since !== undefined && { since }),
+    ...(quiesce && { quiesce }),
+  };
   const confirmed = client.call("backup", params, { onEvent: served.resolve });
   void confirmed.catch(served.reject).finally(() => over.abort());
   const backup = await served.promise;
@@ -164,7 +184,7 @@ async function toFolder(
       readBytes = await folder.read(served);
     });
     const notes = [...(backup.notes ?? []), ...(await folder.commit(backup))];
-    const { domain, name, point, takenAt, since, whyWhole } = backup;
+    const { domain, name, point, takenAt, since, whyWhole, isFrozen, notFrozen } = backup;
     const what = since === undefined ? "the whole disks" : `what has changed since ${printable(since)}`;
     const result = {
       domain,
@@ -173,6 +193,8 @@ async function toFolder(
       takenAt,
       since,
       whyWhole,
+      isFrozen,
+      notFrozen,
       folder: folder.path,
       readBytes,
       checkedBytes,
@@ -181,7 +203,8 @@ async function toFolder(
     printResult(
       options,
       { ...result, ...(notes.length > 0 && { notes }) },
-      () => `${printable(folder.path)} has ${pointText(backup)}; read ${what}, ${formatSize(readBytes)}\n`,
+      () =>
+        `${printable(folder.path)} has ${pointText(backup)}; read ${what}, ${formatSize(readBytes)}${freezeText(backup)}\n`,
     );
     return backup;
   } catch (error) {
@@ -235,9 +258,18 @@ function untilInterrupted(options: ApiOptions): Work {
   return async (backup, signal) => {
     const stopped = Promise.race(["SIGINT", "SIGTERM"].map((name) => once(process, name, { signal })));
     const disks = formatFields(disksOf(backup).map(({ name, uri }) => [name, uri]));
-    printResult(options, backup, () => `serving ${pointText(backup)}, read-only, until Ctrl-C\n${disks}`);
+    printResult(
+      options,
+      backup,
+      () => `serving ${pointText(backup)}, read-only, until Ctrl-C${freezeText(backup)}\n${disks}`,
+    );
     await stopped;
   };
+}
+
+function freezeText({ isFrozen, notFrozen }: Backup): string {
+  if (isFrozen === undefined) return "";
+  return `; its file systems were ${isFrozen ? "" : "not "}frozen${notFrozen === undefined ? "" : `: ${printable(notFrozen)}`}`;
 }
 
 function pointText({ name, point, takenAt }: Backup): string {

@@ -35,7 +35,7 @@ export function addExportAndImport(program: Command): void {
     .option("--encrypt", "encrypt it; the passphrase is asked for, or read from standard input")
     .option(
       "--quiesce",
-      "freeze the guest's file systems for the instant that the file has; needs a guest agent",
+      "fail if the guest's file systems cannot be frozen (default: freeze them if its agent answers)",
     )
     .option(
       "--part-size <size>",
@@ -78,6 +78,7 @@ async function exportDomain(domain: string, given: string, options: ExportOption
         linesOf([
           `${done.name}, as it was at ${done.at}, is in ${files.join(", ")}: ${formatSize(fileBytes)}, ${isEncrypted ? "" : "not "}encrypted`,
           keptBytes > 0 && `${formatSize(keptBytes)} of that were there from an earlier attempt`,
+          done.isFrozen && "its file systems were frozen",
           done.notFrozen !== undefined && `its file systems were not frozen: ${done.notFrozen}`,
           done.warning !== undefined && `warning: ${done.warning}`,
           `unmount the disk before you pull it; on the other host: ${toType`sojourn import ${[given, ...(isEncrypted ? ["--encrypted"] : [])]}`}`,

@@ -30,6 +30,8 @@ export type BackupRequest = {
   point?: string;
   since?: string;
   sinceAtMs?: number;
+  /** Fail unless the guest's file systems were frozen, or the VM is off. */
+  quiesce?: boolean;
 };
 
 export type ServedPoint = ReadPoint & {
@@ -41,6 +43,10 @@ export type ServedPoint = ReadPoint & {
   since?: string;
   /** Why the changes since the requested base are unknown. */
   whyWhole?: string;
+  /** Whether the guest's file systems were frozen. Absent for a VM that is off. */
+  isFrozen?: boolean;
+  /** Why a running guest's were not. */
+  notFrozen?: string;
   /** The generation in which the point was taken. */
   generation: number;
   /** The space that a backup has to leave free on this host's file systems. */

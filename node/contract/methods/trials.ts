@@ -27,10 +27,11 @@ export const trialMethods = {
       domain: reference,
       point: reference.exactOptional(),
       since: reference.describe("an earlier backup's `point`, or better `point@takenAt`").exactOptional(),
+      quiesce: z.boolean().describe("fail unless the guest's file systems are frozen").exactOptional(),
     }),
     event: Backup,
     result: Backup,
-    audited: ["point", "since"],
+    audited: ["point", "since", "quiesce"],
   }),
   "end-backup": method({ params: z.strictObject({ id }), result: Nothing, audited: [] }),
   /**

@@ -19,7 +19,7 @@ export const Exported = z.strictObject({
     .string()
     .describe("what the file lacks of the VM's disks or settings, or has in doubt")
     .exactOptional(),
-  notFrozen: z.string().describe("why they were not, although that was asked for").exactOptional(),
+  notFrozen: z.string().describe("why those of a running guest were not").exactOptional(),
 });
 export type Exported = z.infer<typeof Exported>;
 

@@ -15,6 +15,11 @@ export const Backup = z.strictObject({
   source: z.enum(["copy", "running", "off"]).describe("this host's replica, or its own VM"),
   since: z.string().describe("the earlier point; if absent, every block counts as changed").exactOptional(),
   whyWhole: z.string().describe("why the changes since the earlier point are not known").exactOptional(),
+  isFrozen: z
+    .boolean()
+    .describe("whether the guest's file systems were frozen; absent if the VM is off")
+    .exactOptional(),
+  notFrozen: z.string().describe("why those of a running guest were not").exactOptional(),
   generation: Count.describe("the generation in which the point was taken").exactOptional(),
   isCurrent: z
     .boolean()

@@ -25,6 +25,7 @@ import { writtenExtents } from "../domains/disks/generation-contexts.ts";
 import { withFormats } from "../domains/disks/qcow2-vbds.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
 import { warningText } from "../domains/save-warnings.ts";
+import { freezeFailed } from "../quiesce/freezer.ts";
 import type { IncomingPoints } from "../replicas/incoming-points.ts";
 import type { ReceptionRoom } from "../transfer/reception-room.ts";
 import type { BackupMarks } from "./backup-marks.ts";
@@ -90,6 +91,8 @@ export class Backups implements BackupSide {
     return this.#open.add(request, backup, async () => {
       const { instant, source } = await this.#instantOf(request, (reason) => backup.end(reason));
       backup.defer(() => instant.close());
+      const { isFrozen, notFrozen } = instant;
+      if (request.quiesce && isFrozen === false) throw notQuiesced(instant);
       this.#instants.set(backup, instant);
       const changed =
         instant.changed ?? instant.vbds.map(({ store }) => BlockBitmap.full(blockCountOf(store.sizeBytes)));
@@ -110,6 +113,8 @@ export class Backups implements BackupSide {
         atMs: instant.atMs,
         source,
         socketPath,
+        ...(isFrozen !== undefined && { isFrozen }),
+        ...(notFrozen !== undefined && { notFrozen }),
         ...(warning !== "" && { warning }),
         ...(instant.changed && { since: request.since! }),
         ...(request.since !== undefined && !instant.changed && { whyWhole: instant.whyWhole ?? NO_MARK }),
@@ -237,6 +242,15 @@ export class Backups implements BackupSide {
     await server.listen({ unixPath });
     return unixPath;
   }
+}
+
+function notQuiesced({ domain, name, notFrozen }: DiskSnapshot): NodeError {
+  if (notFrozen !== undefined) return freezeFailed(domain, notFrozen);
+  return new NodeError("GUEST_AGENT", {
+    domain: domain.name,
+    reason: `this replica's point ${name} was taken without a freeze`,
+    remedy: "back up on the VM's own host, or give `sojourn protect` the option --quiesce",
+  });
 }
 
 /**

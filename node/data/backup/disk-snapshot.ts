@@ -9,6 +9,10 @@ export type DiskSnapshot = {
   name: string;
   atMs: number;
   domain: DomainRecord;
+  /** Whether the guest's file systems were frozen. Absent for a VM that is off. */
+  isFrozen?: boolean;
+  /** Why a running guest's were not. */
+  notFrozen?: string;
   /** The stores are read-only. A qcow2 image's store has the bytes of its file, followed by zeroes. */
   vbds: readonly { name: string; store: BlockStore }[];
   /**

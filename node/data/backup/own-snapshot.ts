@@ -15,7 +15,10 @@ export type OwnSnapshotDeps = SnapshotDeps & { domains: StoppedDeps & Pick<HostD
 
 type Marked = Pick<DiskSnapshot, "name" | "changed" | "whyWhole">;
 
-/** Takes a snapshot of the running VM. Its recovery points and other backups go on meanwhile. */
+/**
+ * Takes a snapshot of the running VM, with frozen file systems if its guest agent answers. Its recovery points and other
+ * backups go on meanwhile.
+ */
 export function snapshotRunning(
   deps: OwnSnapshotDeps,
   domain: DomainRecord,
@@ -35,6 +38,7 @@ export function snapshotRunning(
       const marked: Marked = { name: "" };
       const snapshot = await takeSnapshot(deps, disks, {
         domain,
+        quiesce: true,
         atInstant: (atMs) => void Object.assign(marked, mark(disks.writes, nameAt(atMs), request.since)),
       });
       try {
@@ -43,6 +47,8 @@ export function snapshotRunning(
         taken.resolve({
           ...contentsOf(snapshot, domain),
           ...marked,
+          isFrozen: snapshot.isFrozen,
+          ...(snapshot.notFrozen !== undefined && { notFrozen: snapshot.notFrozen }),
           refuseChanged: disks.refuseChanged,
           close,
         });

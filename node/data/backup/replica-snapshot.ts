@@ -35,10 +35,11 @@ export async function replicaSnapshot(
   };
   try {
     for (const vbd of pinned.vbds) vbds.push({ name: vbd.name, store: pinned.open(vbd) });
-    const { name, atMs, warning } = pinned;
+    const { name, atMs, isFrozen, warning } = pinned;
     const snapshot = {
       name,
       atMs,
+      isFrozen,
       domain: pinned.domain,
       vbds,
       warning,

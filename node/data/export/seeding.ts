@@ -15,7 +15,7 @@ import type { DataDeps } from "../deps.ts";
 import { changeOf } from "../domains/disks/vbd-identity.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
 import { warningText } from "../domains/save-warnings.ts";
-import type { Freezer } from "../quiesce/freezer.ts";
+import { type Freezer, freezeFailed } from "../quiesce/freezer.ts";
 import type { IncomingPoints } from "../replicas/incoming-points.ts";
 import { PointRefused } from "../replication/point-talk.ts";
 import type { Replication } from "../replication/replication.ts";
@@ -45,7 +45,12 @@ type ExportRequest = Parameters<SeedingSide["export"]>[1];
 type ImportRequest = Parameters<SeedingSide["import"]>[1];
 
 /** These errors have their own remedy, so they are passed on unchanged. */
-const TOLD: ReadonlySet<unknown> = new Set(["COURIER_FILE", "LAYER_DAMAGED", "IMPORT_REFUSED"]);
+const TOLD: ReadonlySet<unknown> = new Set([
+  "COURIER_FILE",
+  "GUEST_AGENT",
+  "LAYER_DAMAGED",
+  "IMPORT_REFUSED",
+]);
 
 export class Seeding implements SeedingSide {
   readonly #deps: SeedingDeps;
@@ -114,13 +119,14 @@ export class Seeding implements SeedingSide {
       };
       const disks = isRunning ? runningDisks(attachment!) : await stoppedDisks(domains, domain);
       const { atMs, notFrozen, ...snapshot } = await run
-        .write(disks, { quiesce, before })
+        .write(disks, { quiesce: true, before })
         .catch((error: unknown) => {
           throw isRunning && domains.vbds.attachment(id) !== attachment
             ? new Error("its guest ended")
             : error;
         })
         .finally(() => disks.close());
+      if (quiesce && notFrozen !== undefined) throw freezeFailed(domain, notFrozen);
       // Record the export before the file is complete: any host may then import it and adopt the VM.
       await metadata.exports.put({ domain: id, generation, number }, { sync: true });
       await this.#deps.replication.exported(domain);

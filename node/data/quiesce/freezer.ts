@@ -218,6 +218,12 @@ export class Freezer {
   }
 }
 
+/** Returns the error for a user who has demanded a freeze. `reason`: the result's `notFrozen`. */
+export function freezeFailed({ name }: Pick<AgentDomain, "name">, reason: string): NodeError {
+  const remedy = "try again when qemu-guest-agent runs in the guest, or leave out --quiesce";
+  return new NodeError("GUEST_AGENT", { domain: name, reason, remedy });
+}
+
 /** The agent answers with the number of file systems that it has frozen or thawed. */
 function problemOfCount(count: unknown): string | undefined {
   return typeof count === "number" && count > 0
