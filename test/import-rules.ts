@@ -99,6 +99,7 @@ export const CLI_MAY_IMPORT = [
   "node/system/handed-text.ts",
   "node/transport/identity.ts",
   "node/config/listen.ts",
+  "node/system/held-port.ts",
   "node/config/package-places.ts",
   "node/system/package-manager.ts",
   "node/daemon.ts",

@@ -11,6 +11,7 @@ import { type ApiOptions, addApiCommand, printResult, withClient } from "./comma
 import { tellingWhatGoesOn } from "./interrupted.ts";
 import { fileNamed, settingsText, vbdRequest } from "./machine-options.ts";
 import { printable, UsageError } from "./output.ts";
+import { withoutXlFile } from "./setup/xl-file.ts";
 
 type CreateCliOptions = ApiOptions & {
   hypervisor?: string;
@@ -102,10 +103,17 @@ async function create(name: string | undefined, options: CreateCliOptions): Prom
   const { params, notes = [], isUnnamed }: CreateRequest = await wishOf(name, options);
   await withClient(options, async (client) => {
     const { hypervisor = await realHypervisor(client, params.vbds) } = params;
-    const done = await tellingWhatGoesOn(
-      () => `${params.name} is still being created: ${toType`sojourn show ${params.name}`} says when it runs`,
-      () => client.call("create", { ...params, hypervisor }),
-    );
+    const call = async (aside?: string): Promise<Api["create"]["result"]> => {
+      const renamed =
+        aside === undefined ? [] : [`its file is now ${aside}, so that xl does not boot a second guest`];
+      const goesOn = `${params.name} is still being created: ${toType`sojourn show ${params.name}`} says when it runs`;
+      const created = await tellingWhatGoesOn(
+        () => [goesOn, ...renamed].join("; "),
+        () => client.call("create", { ...params, hypervisor }),
+      );
+      return aside === undefined ? created : { ...created, notes: [...renamed, ...(created.notes ?? [])] };
+    };
+    const done = await (fromXl === undefined ? call() : withoutXlFile(fileNamed(fromXl), call));
     const unnamed = isUnnamed ? await testGuestNote(client, params) : [];
     const all = [...notes, ...unnamed, ...(done.notes ?? [])];
     const lines = [
@@ -259,8 +267,7 @@ async function paramsFromXl(
   const { notes, config, ...domain } = await readXlDomain(file, { name, ...(type && { type }) });
   const params = { ...domain, hypervisor: "xen", config: JSON.stringify(config) };
   const live = domain.runningAs === undefined ? [] : ["it runs on, without a reboot"];
-  const warning = `${toType`xl create ${file}`} would still boot it on the same disks, without Sojourn noticing: move that file away`;
-  return { params: { ...params, name: name ?? domain.name }, notes: [...live, ...notes, warning] };
+  return { params: { ...params, name: name ?? domain.name }, notes: [...live, ...notes] };
 }
 
 function withImage(

@@ -3,11 +3,10 @@
  * refused at once. Only this user can bind the port beside it, with `SO_REUSEPORT`.
  */
 
-import { spawn } from "node:child_process";
-import { once } from "node:events";
 import { closeSync } from "node:fs";
 import { isIP } from "node:net";
 import { getSystemErrorMessage } from "node:util";
+import { startChild } from "./child-process.ts";
 import { optionCalls, systemCalls } from "./libc.ts";
 
 /** The layouts of `sockaddr_in` and `sockaddr_in6`. */
@@ -31,13 +30,12 @@ export async function holdPort(address: { host: string; port: number }): Promise
   const fd = boundSocket(address);
   try {
     // `sleep` takes hardly any memory, and an update does not replace it.
-    const holder = spawn("sleep", ["infinity"], {
+    const holder = await startChild("sleep", ["infinity"], {
       stdio: ["ignore", "ignore", "ignore", fd],
       detached: true,
     });
-    await once(holder, "spawn");
     holder.unref();
-    return holder.pid!;
+    return holder.pid;
   } finally {
     closeSync(fd);
   }

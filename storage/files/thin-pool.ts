@@ -25,6 +25,7 @@ export async function poolZeroes(sysfs: string): Promise<boolean | undefined> {
   request.writeUInt32LE(REQUEST.end, REQUEST.dataStart);
   request.writeUInt32LE(DM_STATUS_TABLE_FLAG, REQUEST.flags);
   request.write(name, REQUEST.name, NAME_BYTES_MAX);
+  // Ignore the error: the caller decides what to do if the answer is unknown.
   const control = await open(CONTROL, "r+").catch(() => undefined);
   if (control === undefined) return undefined;
   try {

@@ -6,7 +6,7 @@
 import { DAEMON_UNIT, unitEntries } from "../../node/cli/setup/systemd.ts";
 
 /** For each limit that the unit may set, the option of the shell's `ulimit`. */
-const ULIMIT_OPTIONS: Readonly<Record<string, string>> = { LimitNOFILE: "-n" };
+const ULIMIT_OPTIONS: Readonly<Record<string, string>> = { LimitCORE: "-c", LimitNOFILE: "-n" };
 
 export function daemonUnitText(): string {
   const entries = unitEntries({ program: ["sojourn"], dataDir: "/var/lib/sojourn" });

@@ -1,4 +1,13 @@
-import { chmodSync, mkdirSync, mkdtempSync, rmSync, symlinkSync, writeFileSync } from "node:fs";
+import {
+  chmodSync,
+  existsSync,
+  mkdirSync,
+  mkdtempSync,
+  readFileSync,
+  rmSync,
+  symlinkSync,
+  writeFileSync,
+} from "node:fs";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { afterEach, beforeEach, describe, expect, it } from "vitest";
@@ -153,7 +162,7 @@ describe("when a domain is taken over from xl", () => {
 });
 
 describe("with `sojourn create --from-xl`", () => {
-  it("`create --from-xl` creates the domain, and warns that xl could still boot it from the same disks", async () => {
+  it("`create --from-xl` creates the domain, and renames its file, so that xl cannot boot it again", async () => {
     const asked: CreateParams[] = [];
     await using daemon = await startTestDaemon({
       create: (params) => {
@@ -161,6 +170,7 @@ describe("with `sojourn create --from-xl`", () => {
         return { domain: "id", name: params.name, state: "running" };
       },
     });
+    writeFileSync(`${file}.before-sojourn`, "an earlier one");
     const { code, stdout } = await runSojourn(["create", "shop", "--from-xl", file], daemon);
     expect(code).toBe(0);
     expect(asked).toMatchObject([
@@ -172,7 +182,20 @@ describe("with `sojourn create --from-xl`", () => {
       },
     ]);
     expect(stdout).toContain("created shop (id)\n");
-    expect(stdout).toContain(`xl create ${file}\` would still boot it on the same disks`);
+    expect(stdout).toContain(`its file is now ${file}.before-sojourn.2`);
+    expect([existsSync(file), readFileSync(`${file}.before-sojourn.2`, "utf8")]).toEqual([false, TEXT]);
+  });
+
+  it("the file is gone while the daemon works, and is back if that fails", async () => {
+    const seen: boolean[] = [];
+    await using daemon = await startTestDaemon({
+      create: () => {
+        seen.push(existsSync(file));
+        throw new Error("it stays with xl");
+      },
+    });
+    const { code } = await runSojourn(["create", "--from-xl", file], daemon);
+    expect([code === 0, seen, readFileSync(file, "utf8")]).toEqual([false, [false], TEXT]);
   });
 
   it("`create --from-xl --type pvshim` makes a domain that can migrate from a PV domain", async () => {
@@ -185,6 +208,7 @@ describe("with `sojourn create --from-xl`", () => {
     });
     const before = await runSojourn(["create", "--from-xl", file], daemon);
     expect(before.stdout).toContain("--type pvshim");
+    writeFileSync(file, TEXT);
     const after = await runSojourn(["create", "--from-xl", file, "--type", "pvshim"], daemon);
     expect(after.stdout).not.toContain("--type");
     expect(asked.map(({ config }) => JSON.parse(config).type)).toEqual(["pv", "pvh"]);
