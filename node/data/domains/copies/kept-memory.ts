@@ -75,10 +75,7 @@ export class KeptMemory {
 
   /** Deletes unencrypted files, and those that exceed the limit. Never rejects. */
   async start(): Promise<void> {
-    for (const domain of await this.#domains()) {
-      const path = this.#deps.paths.plainKeptMemory(domain);
-      if (existsSync(path)) await this.#remove(path);
-    }
+    for (const domain of await this.#domains()) await this.#remove(this.#deps.paths.plainKeptMemory(domain));
     await this.giveWay();
   }
 

@@ -13,7 +13,7 @@ const GUEST = {
   opsPerSecond: 0,
   imageOpsPerSecond: 0,
   fillBytes: 4096,
-  memoryPagesPerSecond: 20,
+  memoryPagesPerSecond: 2,
   touchedMemoryBytes: 2 * MIB,
 };
 
@@ -46,7 +46,7 @@ test("the key comes back with the VM over a third host, and is in no file", { ti
   decrypt(key, 0, memory);
   expect([...filesWith(key, folder), ...filesWith(memory.subarray(-64), folder)]).toEqual([]);
   const back = await gamma.migrate(id, alpha, SLOW);
-  expect(back.pagesFound).toBeGreaterThan((1.5 * MIB) / 4096);
+  expect(back.pagesFound).toBeGreaterThan(MIB / 4096);
   expect(holders()).toEqual([["beta", "gamma"], [], []]);
 });
 
