@@ -178,6 +178,21 @@ export async function lastChangeOf(path: string): Promise<string> {
 }
 
 /**
+ * Like `lastChangeOf`, but ignores a new owner or label, which libvirt gives a file whenever its guest starts or ends. It is
+ * constant for a device that does not count its writes, whose identity proves nothing anyway. `isFlushed`: the caller has
+ * just flushed the device.
+ */
+export async function writeMarkOf(path: string, { isFlushed }: { isFlushed: boolean }): Promise<string> {
+  const info = await stat(path, { bigint: true });
+  if (!info.isBlockDevice()) return `${info.mtimeNs} ${info.size}`;
+  if (!isFlushed) {
+    const file = await open(path, "r");
+    await file.datasync().finally(() => file.close());
+  }
+  return String(sectorsTaken(sysfsOfNumber(deviceNumberOf(Number(info.rdev)))) ?? UNCOUNTED);
+}
+
+/**
  * Finds other processes that have the file or device open for writing, and loop devices on it. As root it sees every
  * process, otherwise only those of its own user. Not a guarantee: a process may open the file a moment later.
  */

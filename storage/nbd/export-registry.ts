@@ -30,6 +30,8 @@ export type NbdExport = {
   listed: boolean;
   /** Whether `writeZeroes` is never slower than writing. Only then are requests with the flag FAST_ZERO accepted. */
   canFastZero?: boolean;
+  /** Called when a client has disconnected. */
+  onDisconnect?: () => void;
 };
 
 /** A connection that uses an export, as the registry sees it. */

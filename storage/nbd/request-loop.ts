@@ -133,6 +133,7 @@ export class RequestLoop implements ExportUser {
     this.#phase = "closed";
     this.#abandon();
     this.#entry.users.delete(this);
+    this.#entry.export.onDisconnect?.();
   }
 
   exportChanged(): void {

@@ -11,6 +11,7 @@ import type { BlockRun, Generation } from "../../../protocol/units.ts";
 import type { BlockStore } from "../../../storage/blocks/block-store.ts";
 import type { PointAccess } from "./domain-cut.ts";
 import type { PassReader } from "./pass-reader.ts";
+import type { WriteWitness } from "./write-witness.ts";
 
 /**
  * The blocks of one disk that the VM has written. If some writes may have gone unrecorded, `untrusted` says why, and
@@ -167,6 +168,13 @@ export interface Attachment extends Copies {
    * while the disks are still open in NBD mode (see `beginWindow`).
    */
   distrustChanged(): Promise<void>;
+  /**
+   * Runs `boot`, which starts a guest on our exports. If another program writes to a disk before that guest runs, as a hook
+   * of libvirt may, every block of it counts as written.
+   */
+  whileBooting(boot: () => Promise<void>): Promise<void>;
+  /** One for each disk. They still work after `close`. Empty unless the guest's writes pass through this process. */
+  readonly witnesses: readonly WriteWitness[];
   /**
    * Call this after the disks' files or devices were enlarged, with their new sizes. When this resolves, the new blocks
    * durably count as written, and a hypervisor that uses our exports has told its guest. Do not call it while a

@@ -11,6 +11,7 @@ import type { ArrivalCounts, Attachment, Copies, FencedWrites, WrittenBlocks } f
 export class FencedAttachment implements Attachment {
   readonly generation: Generation;
   readonly way = "fenced";
+  readonly witnesses = [];
   readonly #copies: Copies;
 
   constructor(copies: Copies, generation: Generation) {
@@ -59,6 +60,10 @@ export class FencedAttachment implements Attachment {
   async harvest(): Promise<void> {}
 
   async distrustChanged(): Promise<void> {}
+
+  whileBooting(): Promise<void> {
+    throw new Error("the disk has moved to another host, and no guest can boot from it here");
+  }
 
   grow(): Promise<void> {
     throw new Error("the disk has moved to another host, and cannot be enlarged here");

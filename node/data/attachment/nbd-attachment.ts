@@ -7,7 +7,7 @@
  *     export ── SpaceWaitingStore ── TrackedBlockStore ── CutStore ── (MissingBlockStore, post-copy) ── FileBlockStore
  *               waits for space      written blocks       snapshots    blocks not received yet          bytes
  *
- * A `StaleCacheStore` above these acts only on the first request of a guest that comes from direct I/O.
+ * A `FirstRequestStore` above these acts only when a guest boots, or comes from direct I/O.
  *
  * Backup tools read the disk through a second, read-only export. An export's name holds a random token and the
  * generation, so a client that knows the name from an earlier generation cannot reach the disk in a later one.
@@ -16,7 +16,7 @@
 import { BlockBitmap } from "../../../protocol/block-bitmap.ts";
 import type { VbdIndex } from "../../../protocol/messages.ts";
 import { type BlockRun, blockCountOf, type Generation } from "../../../protocol/units.ts";
-import type { BlockStore } from "../../../storage/blocks/block-store.ts";
+import type { BlockStore, Completion } from "../../../storage/blocks/block-store.ts";
 import type { Aside } from "../../../storage/blocks/cut.ts";
 import { CutStore } from "../../../storage/blocks/cut-store.ts";
 import type { FdBlockStore } from "../../../storage/blocks/fd-block-store.ts";
@@ -44,11 +44,12 @@ import type {
 } from "./attachment.ts";
 import { openUngated } from "./copy-attachment.ts";
 import { DomainCut, type PointAccess } from "./domain-cut.ts";
+import { FirstRequestStore } from "./first-request-store.ts";
 import { growWritesSince } from "./grown-log.ts";
-import { StaleCacheStore } from "./stale-cache-store.ts";
 import { SupersedingStore } from "./superseding-store.ts";
 import type { VbdHolder } from "./vbd-holder.ts";
 import { ThrottledStore, WriteThrottle } from "./write-throttle.ts";
+import { WriteWitness } from "./write-witness.ts";
 import type { WritesSince } from "./writes-since.ts";
 
 export type NbdVbd = {
@@ -135,13 +136,14 @@ type Stack = {
   untrusted: string | undefined;
   /** The last change of the disk's file or device, as `lastChangeOf` returned it when the disk was opened. */
   asOpened: string;
+  witness: WriteWitness;
 };
 
 /** The parts of the stacks that only the guest's requests pass. */
 type GuestStores = {
   throttle: WriteThrottle;
   waiting: readonly SpaceWaitingStore[];
-  caches: readonly StaleCacheStore[];
+  doors: readonly FirstRequestStore[];
 };
 
 export class NbdAttachment implements Attachment {
@@ -151,7 +153,7 @@ export class NbdAttachment implements Attachment {
   readonly #stacks: readonly Stack[];
   /** Per disk: the store in which writes wait while the file system is full. */
   readonly #waiting: readonly SpaceWaitingStore[];
-  readonly #caches: readonly StaleCacheStore[];
+  readonly #doors: readonly FirstRequestStore[];
   readonly #throttle: WriteThrottle;
   readonly #since: WritesSince | undefined;
   readonly #incoming: NbdAttachmentOptions["incoming"];
@@ -164,12 +166,12 @@ export class NbdAttachment implements Attachment {
   private constructor(
     { generation, exports, since, incoming, held = false }: NbdAttachmentOptions,
     stacks: readonly Stack[],
-    { throttle, waiting, caches }: GuestStores,
+    { throttle, waiting, doors }: GuestStores,
   ) {
     this.generation = generation;
     this.#throttle = throttle;
     this.#waiting = waiting;
-    this.#caches = caches;
+    this.#doors = doors;
     this.#exports = exports;
     this.#stacks = stacks;
     this.#since = since;
@@ -201,8 +203,8 @@ export class NbdAttachment implements Attachment {
     };
     if (isWhole()) coverEach(stacks);
     const waiting: SpaceWaitingStore[] = [];
-    const caches: StaleCacheStore[] = [];
-    for (const [index, { vbd, file, tracked, log }] of stacks.entries()) {
+    const doors: FirstRequestStore[] = [];
+    for (const [index, { vbd, tracked, log, witness }] of stacks.entries()) {
       if (options.held === true) tracked.hold();
       const contexts = options.contexts;
       const both = {
@@ -211,7 +213,11 @@ export class NbdAttachment implements Attachment {
       };
       const { exports, tellsOfFullDisk = false, onFullDisk } = options;
       const name = vbd.exportName;
-      const throttled = new ThrottledStore(tracked, throttle, () => tracked.flushWritten());
+      const flush = (): Completion => tracked.flushWritten();
+      // A guest that is being frozen must not wait for the note: `fence` takes it.
+      const throttled = new ThrottledStore(tracked, throttle, () =>
+        tracked.round === undefined ? witness.afterFlush(flush) : flush(),
+      );
       const patient = new SpaceWaitingStore(throttled, (isFull) => {
         onFullDisk?.(vbd, isFull);
         // While the file system was full, the log may have given up its exact list of written blocks on disk. There is
@@ -219,13 +225,14 @@ export class NbdAttachment implements Attachment {
         if (!isFull) log.storeMapAgain().catch(() => undefined);
       });
       waiting.push(patient);
-      const dropCache = (): Promise<void> => file.dropAllCached();
-      const store = new StaleCacheStore(tellsOfFullDisk ? throttled : patient, dropCache);
-      caches.push(store);
-      exports.add({ ...both, name, store, readOnly: false });
+      const store = new FirstRequestStore(tellsOfFullDisk ? throttled : patient);
+      doors.push(store);
+      // A guest that is killed, or ignores flushes, ends without one.
+      const onDisconnect = (): void => void witness.note();
+      exports.add({ ...both, name, store, readOnly: false, onDisconnect });
       exports.add({ ...both, name: readersNameOf(name), store: tracked, readOnly: true });
     }
-    return new NbdAttachment(options, stacks, { throttle, waiting, caches });
+    return new NbdAttachment(options, stacks, { throttle, waiting, doors });
   }
 
   store(vbd: VbdIndex): BlockStore {
@@ -305,6 +312,7 @@ export class NbdAttachment implements Attachment {
     const durable = this.flush();
     // This line only avoids an unhandled rejection. The caller handles the error when it awaits `durable`.
     durable.catch(() => undefined);
+    for (const { witness } of this.#stacks) witness.afterFlush(() => durable).catch(() => undefined);
     return { dirty: this.takeRound(), written: this.written(), durable };
   }
 
@@ -333,8 +341,34 @@ export class NbdAttachment implements Attachment {
       "its VM stopped outside Sojourn's control, and another process may have written to it since";
     const changed = new Set<Stack>();
     for (const stack of this.#stacks) {
-      if ((await lastChangeOf(usedPath(stack.vbd))) !== stack.asOpened) changed.add(stack);
+      const isWritten = await stack.witness.takeOthers();
+      if (isWritten || (await lastChangeOf(usedPath(stack.vbd))) !== stack.asOpened) changed.add(stack);
     }
+    await this.#distrustWritten(changed, reason);
+  }
+
+  async whileBooting(boot: () => Promise<void>): Promise<void> {
+    const reason = "another program wrote to it while its VM was being started";
+    for (const [vbd, stack] of this.#stacks.entries()) {
+      // In post-copy, arriving blocks change the file all the time.
+      if ((stack.missing?.missing.population ?? 0) > 0) continue;
+      await stack.witness.note();
+      let isWritten = false;
+      // The guest's first request comes after the hypervisor's hooks, and before any write of this process.
+      this.#doors[vbd]!.expect(async () => {
+        isWritten ||= await stack.witness.takeOthers();
+        if (isWritten) await this.#distrustWritten(new Set([stack]), reason);
+      });
+    }
+    await boot();
+    await Promise.all(this.#doors.map((door) => door.catchUp()));
+  }
+
+  get witnesses(): readonly WriteWitness[] {
+    return this.#stacks.map(({ witness }) => witness);
+  }
+
+  async #distrustWritten(changed: ReadonlySet<Stack>, reason: string): Promise<void> {
     await dropDeviceCaches([...changed].map(({ vbd }) => usedPath(vbd)));
     // Do this even if the disk is already untrusted: a recovery point or backup may have compared it since.
     if (changed.size > 0) this.#since?.lose(reason);
@@ -342,12 +376,13 @@ export class NbdAttachment implements Attachment {
   }
 
   async grow(sizesBytes: readonly number[]): Promise<void> {
-    for (const [index, { vbd, tracked }] of this.#stacks.entries()) {
+    for (const [index, { vbd, tracked, witness }] of this.#stacks.entries()) {
       const sizeBytes = sizesBytes[index]!;
       if (sizeBytes === vbd.sizeBytes) continue;
       await tracked.grow(sizeBytes);
       growWritesSince(this.#since, vbd, { index, sizeBytes });
       vbd.sizeBytes = sizeBytes;
+      await witness.renew();
     }
   }
 
@@ -355,13 +390,24 @@ export class NbdAttachment implements Attachment {
 
   /**
    * Moves the guest to these exports. Afterwards the host's page cache has no old pages of the disks that the guest has
-   * written with direct I/O. If it rejects, the guest has not moved.
+   * written with direct I/O (page-cache.ts): it would read them, and its write to a part of such a page would put the old
+   * rest back on the disk. If it rejects, the guest has not moved.
    */
   async receiveGuest(holder: Pick<VbdHolder, "directDisks" | "dropsOldPages" | "toExports">): Promise<void> {
-    const caches = (holder.dropsOldPages ? [] : await holder.directDisks()).map((vbd) => this.#caches[vbd]!);
-    await Promise.all(caches.map((cache) => cache.expectGuest()));
+    const direct = holder.dropsOldPages ? [] : await holder.directDisks();
+    const drop = (vbd: VbdIndex): Promise<void> => this.#stacks[vbd]!.file.dropAllCached();
+    // Drop the cache now too, so that the guest waits for little.
+    await Promise.all(direct.map(drop));
+    // QEMU completes its direct writes before it sends the export a request.
+    for (const vbd of direct) this.#doors[vbd]!.expect(() => drop(vbd));
     await holder.toExports();
-    await Promise.all(caches.map((cache) => cache.refresh()));
+    await Promise.all(direct.map((vbd) => this.#doors[vbd]!.catchUp()));
+    await this.renewWitnesses();
+  }
+
+  /** Call this after a change of the files that did not pass these stores, and that needs no further record. */
+  async renewWitnesses(): Promise<void> {
+    await Promise.all(this.witnesses.map((witness) => witness.renew()));
   }
 
   /** While `keepsSpace` is true, blocks that the guest discards or zeroes keep their disk space. */
@@ -419,10 +465,14 @@ export class NbdAttachment implements Attachment {
   }
 
   async arrive(vbd: VbdIndex, { runs, zeroes, data }: ArrivedBlocks): Promise<void> {
-    const { missing } = this.#stacks[vbd]!;
+    const { missing, witness } = this.#stacks[vbd]!;
     // No block is missing any more, so the received blocks are late. Drop them.
     if (missing === undefined) return;
-    await this.#waiting[vbd]!.perform(() => missing.arrive(runs, zeroes, data));
+    try {
+      await this.#waiting[vbd]!.perform(() => missing.arrive(runs, zeroes, data));
+    } finally {
+      witness.add();
+    }
     this.#incoming?.received?.(vbd, { runs, zeroes, data });
   }
 
@@ -490,10 +540,16 @@ async function openStack(
   arrived: () => void,
 ): Promise<Stack> {
   const { generation, bootId, incoming, trackers = [], doubts = [], since } = options;
-  const landed = (start: number, count: number): void => since?.add(index, start, count);
+  const witness = new WriteWitness(vbd);
+  const landed = (start: number, count: number): void => {
+    witness.add();
+    since?.add(index, start, count);
+  };
   const blockCount = blockCountOf(vbd.sizeBytes);
   const file = openUngated(vbd);
   const asOpened = await lastChangeOf(usedPath(vbd));
+  // A note flushes a device, which would hold up an arriving guest. That guest's first flush brings one.
+  if (incoming === undefined) void witness.note();
   // A guest that has just arrived writes to many places of its disks at first. Mark the whole disk as being written in
   // the log now, so that these writes do not have to wait for the log.
   const coversAll = incoming !== undefined;
@@ -502,7 +558,7 @@ async function openStack(
   if (incoming === undefined) {
     const cuts = new CutStore(file);
     const tracked = new TrackedBlockStore({ store: cuts, log, landed });
-    return { vbd, file, cuts, tracked, missing: undefined, log, untrusted, asOpened };
+    return { vbd, file, cuts, tracked, missing: undefined, log, untrusted, asOpened, witness };
   }
   const identity = { generation, bootId, blockCount, migration: incoming.migration };
   const presence =
@@ -517,7 +573,7 @@ async function openStack(
   const store = superseding === undefined ? missing : new SupersedingStore(missing, superseding);
   const cuts = new CutStore(store);
   const tracked = new TrackedBlockStore({ store: cuts, log, landed });
-  return { vbd, file, cuts, tracked, missing, log, untrusted, asOpened };
+  return { vbd, file, cuts, tracked, missing, log, untrusted, asOpened, witness };
 }
 
 /**
@@ -545,7 +601,8 @@ async function openDirtyLog(
   return { log, untrusted: opened.trusted ? doubt : opened.reason };
 }
 
-async function closeStack({ tracked, log }: Stack): Promise<void> {
+async function closeStack({ tracked, log, witness }: Stack): Promise<void> {
+  await witness.note();
   await tracked.close();
   await log.close({ clean: true });
 }

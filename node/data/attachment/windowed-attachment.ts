@@ -31,6 +31,7 @@ import { NbdAttachment, type NbdAttachmentOptions } from "./nbd-attachment.ts";
 import { PassReader } from "./pass-reader.ts";
 import type { VbdHolder } from "./vbd-holder.ts";
 import { atTheEnd, VbdSpace } from "./vbd-space.ts";
+import type { WriteWitness } from "./write-witness.ts";
 
 export type WindowedOptions = NbdAttachmentOptions & {
   log: Log;
@@ -180,6 +181,14 @@ export abstract class WindowedAttachment implements Attachment {
     return this.exclusive(() => this.window().distrustChanged());
   }
 
+  whileBooting(boot: () => Promise<void>): Promise<void> {
+    return this.window().whileBooting(boot);
+  }
+
+  get witnesses(): readonly WriteWitness[] {
+    return this.#mode.kind === "window" ? this.#mode.window.witnesses : [];
+  }
+
   grow(sizesBytes: readonly number[]): Promise<void> {
     return this.exclusive(async () => {
       if (this.#closing !== undefined) return;
@@ -207,6 +216,7 @@ export abstract class WindowedAttachment implements Attachment {
     await this.settleOwed(holder, window);
     await window.grow(sizesBytes);
     await holder?.grow?.();
+    await window.renewWitnesses();
   }
 
   protected async openWindow(): Promise<void> {
@@ -262,7 +272,8 @@ export abstract class WindowedAttachment implements Attachment {
   async #endWindowOf(window: NbdAttachment, mayGoOn: () => boolean): Promise<void> {
     refuseResized(this.#options.vbds);
     const holder = await this.connect();
-    if (holder === undefined || (await this.#space?.take(window, mayGoOn)) === false) return;
+    if (holder === undefined) return;
+    if ((await this.#space?.take(window, mayGoOn).finally(() => window.renewWitnesses())) === false) return;
     if (!(await holder.isSettled())) return;
     // A disk may have grown before this process started. Tell the guest's hypervisor, so that the next tracker covers
     // the new blocks too.

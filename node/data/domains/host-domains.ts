@@ -650,6 +650,8 @@ export class HostDomains {
   async #closeEnded(record: DomainRecord, { isKnown }: { isKnown: boolean }): Promise<void> {
     const attachment = this.vbds.attachment(record.id);
     if (attachment === undefined || (await this.vbds.postCopyOf(record)) !== undefined) return;
+    // Note the guest's last writes now: the flush may take so long that the next guest starts meanwhile.
+    if (isKnown) await Promise.all(attachment.witnesses.map((witness) => witness.note()));
     // Flush first. Otherwise a loss of power could change the files later, which would look like another program's
     // writes.
     if (isKnown) await attachment.flush().catch(() => undefined);

@@ -95,7 +95,7 @@ export class DmAttachment extends WindowedAttachment {
       // moved to our exports: if the move fails, its writes are still not recorded.
       if (owners.size === 0)
         await window.distrust("the guest used the disk directly, and its writes were not recorded");
-      await this.#holder.toExports();
+      await window.receiveGuest(this.#holder);
     }
     for (const owner of owners) await this.settle(this.#holder, window, owner);
   }

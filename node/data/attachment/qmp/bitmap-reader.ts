@@ -44,30 +44,38 @@ const STATUS_BYTES_MAX = 1 << 30;
 const FLAG_DIRTY = 1;
 
 /** Reads QEMU's dirty bitmaps and leaves them unchanged. */
-export async function readBitmaps(
+export function readBitmaps(
   qmp: QmpClient,
   sources: readonly DisabledBitmaps[],
-  { socketFolder, isGuarded = false }: ReadingOptions,
+  options: ReadingOptions,
 ): Promise<BlockBitmap[]> {
-  const socketPath = join(socketFolder, `map-${randomBytes(5).toString("hex")}`);
   const maps = sources.map((source) => ({ ...source, holder: mapNode() }));
-  try {
+  return withServer(qmp, { ...options, holders: maps.map(({ holder }) => holder) }, async (server) => {
     // QEMU runs the commands in order, so send them all at once.
-    await allDone([
-      ...maps.flatMap((map) => merge(qmp, map)),
-      startServer(qmp, { path: socketPath, isGuarded }),
-    ]);
+    await allDone([...maps.flatMap((map) => merge(qmp, map)), server.start()]);
     await allDone(maps.map(({ holder }) => addExport(qmp, holder)));
     const bitmaps: BlockBitmap[] = [];
     for (const { holder, sizeBytes } of maps) {
-      bitmaps.push(await readExport(socketPath, { name: holder, sizeBytes }));
+      bitmaps.push(await readExport(server.path, { name: holder, sizeBytes }));
     }
     return bitmaps;
+  });
+}
+
+/** Runs `work`, which starts QEMU's NBD server and exports the empty nodes `holders`. Removes both afterwards. */
+export async function withServer<T>(
+  qmp: QmpClient,
+  { socketFolder, isGuarded = false, holders: ours }: ReadingOptions & { holders: readonly string[] },
+  work: (server: { path: string; start(): Promise<void> }) => Promise<T>,
+): Promise<T> {
+  const socketPath = join(socketFolder, `map-${randomBytes(5).toString("hex")}`);
+  try {
+    return await work({ path: socketPath, start: () => startServer(qmp, { path: socketPath, isGuarded }) });
   } finally {
     const exports = await qmp.execute("query-block-exports").catch(() => []);
     // QEMU has only one NBD server. Stop it only if our exports are on it: if another program has started the server,
     // QEMU has refused our exports.
-    const isOurs = maps.every(({ holder }) => exports.some((one) => one["node-name"] === holder));
+    const isOurs = ours.every((holder) => exports.some((one) => one["node-name"] === holder));
     // A killed process may have left such nodes too.
     const nodes = await qmp.execute("query-named-block-nodes", { flat: true }).catch(() => []);
     const holders = nodes.map((node) => node["node-name"] ?? "").filter(isMapNode);
@@ -103,11 +111,14 @@ function merge(
   ];
 }
 
+export function exportIdOf(holder: string): string {
+  return `${EXPORT_PREFIX}${holder}`;
+}
+
 function addExport(qmp: QmpClient, holder: string): Promise<unknown> {
-  const id = `${EXPORT_PREFIX}${holder}`;
   return qmp.execute("block-export-add", {
     type: "nbd",
-    id,
+    id: exportIdOf(holder),
     "node-name": holder,
     name: holder,
     bitmaps: [MERGED],

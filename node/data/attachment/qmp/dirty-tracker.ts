@@ -19,10 +19,12 @@ import type { BlockNodeInfo, TransactionAction } from "../../../hypervisors/qmp/
 import type { QmpClient } from "../../../hypervisors/qmp/qmp-client.ts";
 import type { Harvest } from "../vbd-holder.ts";
 import { isServerTaken, type ReadingOptions, readBitmaps } from "./bitmap-reader.ts";
+import { markEnds, wasCut } from "./end-marks.ts";
 
 const NAME = /^(sojourn-\d+-[0-9a-f]{16})-(\d+)$/;
 
-export type TrackerOptions = { nodes: readonly string[] } & ReadingOptions;
+/** `rawNodes`: those of `nodes` whose disks are raw. */
+export type TrackerOptions = { nodes: readonly string[]; rawNodes: readonly string[] } & ReadingOptions;
 
 /** A disk's dirty bitmaps, and the file or export that the guest uses now. */
 export type TrackedNode = Pick<BlockNodeInfo, "file" | "dirty-bitmaps">;
@@ -31,11 +33,13 @@ export class DirtyTracker {
   /** Identifies the tracker in the disks' logs of written blocks. A new tracker always gets a new id. */
   readonly id: string;
   readonly #nodes: readonly string[];
+  readonly #rawNodes: readonly string[];
   readonly #reading: ReadingOptions;
 
-  constructor(id: string, { nodes, ...reading }: TrackerOptions) {
+  constructor(id: string, { nodes, rawNodes, ...reading }: TrackerOptions) {
     this.id = id;
     this.#nodes = nodes;
+    this.#rawNodes = rawNodes;
     this.#reading = reading;
   }
 
@@ -59,6 +63,8 @@ export class DirtyTracker {
     const before = await this.#find(qmp);
     // Begin no bitmap while none can be read: each costs QEMU memory, and another program's backup may take hours.
     if (await isServerTaken(qmp)) throw new Error("another program uses QEMU's NBD server");
+    const raw = before.filter(({ node }) => this.#rawNodes.includes(node)).map(({ info }) => info);
+    await markEnds(qmp, raw, this.#reading);
     const next = Math.max(...before.flatMap(({ bitmaps }) => bitmaps.map(({ number }) => number))) + 1;
     const actions = before.flatMap(({ node, bitmaps }): TransactionAction[] => [
       addAction(node, `${this.id}-${next}`),
@@ -120,21 +126,32 @@ export class DirtyTracker {
     return (await nodesOf(qmp, this.#nodes)).map((info) => {
       const node = info["node-name"]!;
       const bitmaps = bitmapsOf(info).filter(({ id }) => id === this.id);
-      if (!bitmaps.some(({ recording }) => recording)) throw new TrackerGone(node);
-      return { node, bitmaps, sizeBytes: info.image["virtual-size"] };
+      if (!bitmaps.some(({ recording }) => recording))
+        throw new TrackerGone(
+          `QEMU does not record the writes of ${node} any more: its dirty bitmap was removed or disabled`,
+        );
+      if (wasCut(info)) throw new TrackerGone(`${node} was made smaller, which has erased its end`);
+      return { node, info, bitmaps, sizeBytes: info.image["virtual-size"] };
     });
   }
 }
 
 type OwnBitmap = { id: string; name: string; number: number; recording: boolean };
-type Found = { node: string; sizeBytes: number; bitmaps: readonly OwnBitmap[] };
+type Found = { node: string; info: BlockNodeInfo; sizeBytes: number; bitmaps: readonly OwnBitmap[] };
 
-/** Thrown if QEMU runs, but the bitmap is missing or disabled: another program must have removed or disabled it. */
+/** Thrown if QEMU runs, but another program has removed, disabled or cut a bitmap. */
 class TrackerGone extends Error {
-  constructor(node: string) {
-    super(`QEMU does not record the writes of ${node} any more: its dirty bitmap was removed or disabled`);
+  constructor(reason: string) {
+    super(reason);
     this.name = "TrackerGone";
   }
+}
+
+/** Lets trackers notice a disk that shrinks from now on. Call this before the guest uses its disks directly. */
+export async function watchEnds(qmp: QmpClient, { rawNodes, ...reading }: TrackerOptions): Promise<void> {
+  if (rawNodes.length === 0) return;
+  // Ignore the error: another program uses QEMU's NBD server, and the next harvest adds the marks.
+  await markEnds(qmp, await nodesOf(qmp, rawNodes), reading).catch(() => undefined);
 }
 
 /** The ids of all trackers that have a bitmap on any of the nodes. */

@@ -36,7 +36,7 @@ import { ignoreRefusal, type QmpClient } from "../../../hypervisors/qmp/qmp-clie
 import { childNode, exportOptions, vbdNode } from "../../../hypervisors/qmp/vbd-nodes.ts";
 import { refuseResized } from "../native-vbds.ts";
 import type { ExportedVbds, Harvest, VbdHolder } from "../vbd-holder.ts";
-import { DirtyTracker, type TrackerOptions } from "./dirty-tracker.ts";
+import { DirtyTracker, type TrackerOptions, watchEnds } from "./dirty-tracker.ts";
 import { type Pivot, pivot } from "./pivot.ts";
 import { renewLength, withinVbds } from "./qcow2-storage.ts";
 import type { Holding } from "./qmp-attachment.ts";
@@ -199,6 +199,7 @@ class LibvirtHolder implements VbdHolder {
       if (format !== undefined && isOnExport)
         await renewLength(this.#qmp, node["node-name"], this.#options.vbds[index]!, exported);
     }
+    await watchEnds(this.#qmp, await this.#trackerOptions(graph.disks));
     await restoreGraph(this.#qmp, graph, formats);
   }
 
@@ -300,6 +301,8 @@ class LibvirtHolder implements VbdHolder {
 
   async #trackerOptions(disks: readonly LibvirtDisk[]): Promise<TrackerOptions> {
     const { folder } = await this.#options.sockets();
-    return { nodes: disks.map(({ node }) => node["node-name"]), socketFolder: folder };
+    const namesOf = (some: readonly LibvirtDisk[]): string[] => some.map(({ node }) => node["node-name"]);
+    const rawNodes = namesOf(disks.filter(({ format }) => format === undefined));
+    return { nodes: namesOf(disks), rawNodes, socketFolder: folder };
   }
 }

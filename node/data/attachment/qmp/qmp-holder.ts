@@ -21,7 +21,7 @@ import {
 } from "../../../hypervisors/qmp/vbd-nodes.ts";
 import type { NbdVbd } from "../nbd-attachment.ts";
 import type { ExportedVbds, Harvest, VbdHolder } from "../vbd-holder.ts";
-import { DirtyTracker, nodesOf, type TrackerOptions } from "./dirty-tracker.ts";
+import { DirtyTracker, nodesOf, type TrackerOptions, watchEnds } from "./dirty-tracker.ts";
 import { filesByPath, type NamedFiles, PassedFiles } from "./passed-files.ts";
 import { busyError, type Pivot, pivot } from "./pivot.ts";
 import { renewLength, withinVbds } from "./qcow2-storage.ts";
@@ -132,6 +132,7 @@ export class QmpHolder implements VbdHolder {
    */
   async toNative(exported: ExportedVbds): Promise<void> {
     const { vbds } = this.#options;
+    await watchEnds(this.#qmp, this.#trackerOptions);
     await this.#withFiles(async ({ names, confirm }) => {
       const pivots: Pivot[] = [];
       for (const [vbd, file] of vbds.entries()) {
@@ -274,7 +275,8 @@ export class QmpHolder implements VbdHolder {
   get #trackerOptions(): TrackerOptions {
     const { socketFolder } = this.#options;
     const nodes = this.#nodes.map((node, vbd) => this.#qcow2[vbd]?.storage ?? node);
-    return { nodes, socketFolder, isGuarded: this.#isGuarded };
+    const rawNodes = nodes.filter((_, vbd) => this.#qcow2[vbd] === undefined);
+    return { nodes, rawNodes, socketFolder, isGuarded: this.#isGuarded };
   }
 
   get #isGuarded(): boolean {

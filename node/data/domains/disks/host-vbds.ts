@@ -434,7 +434,8 @@ export class HostVbds {
 
   /**
    * Closes the disks and stores the files' identity, by which a later migration recognises the replica. `held`: the
-   * files that the caller has used, if it has opened them itself.
+   * files that the caller has used, if it has opened them itself. A disk gets no identity if another program has written
+   * to it since its guest did.
    */
   async identify(
     record: Pick<DomainRecord, "id" | "vbds"> & { config?: string },
@@ -444,15 +445,23 @@ export class HostVbds {
     const files = this.guestFiles(record.id);
     try {
       await this.#closeAttachment(record.id);
+      const witnesses = attachment?.witnesses ?? [];
       const notePath = this.#deps.paths.guestFiles(record.id);
       await this.gate.settle(record.id);
       // Without `config`, qcow2 files are not shortened: copy-state.ts omits it for a copy that will get more recovery
       // points.
-      await shortenClosed(this.gate, await this.filesOf({ config: "", ...record }));
+      await shortenClosed(this.gate, await this.filesOf({ config: "", ...record }), witnesses);
       const vbds = await Promise.all((await this.vbdsOf(record)).map((vbd) => identifiedAsHeld(vbd, held)));
       // A file that has replaced the noted one gets no identity, so it is compared later.
       for (const vbd of vbds)
         if (held.length === 0 && differsFromNote(notePath, vbd.path)) delete vbd.identity;
+      // Ask only now, so that the answer covers the moment of the identity.
+      for (const [index, vbd] of vbds.entries()) {
+        if (!(await witnesses[index]?.takeOthers())) continue;
+        delete vbd.identity;
+        const about = { domain: record.id, path: vbd.path };
+        this.#deps.log.warn("another program has written to a disk: every block counts as written", about);
+      }
       removeNote(notePath);
       // A guest that used its disks directly until the end may have written blocks that only its tracker knew.
       if (attachment?.isNative !== true)

@@ -21,6 +21,7 @@ import {
 import { findOpenElsewhere } from "../../../../storage/files/file-identity.ts";
 import { NodeError } from "../../../errors/errors.ts";
 import type { CopyFile } from "../../attachment/copy-attachment.ts";
+import type { WriteWitness } from "../../attachment/write-witness.ts";
 import type { Gate, StoredDisk } from "./gate/gate.ts";
 
 /**
@@ -106,15 +107,26 @@ export function openingBlocks(files: readonly CopyFile[], { isExact }: { isExact
   });
 }
 
-/** Truncates closed qcow2 images to their real lengths, after a migration has extended them to their recorded sizes. */
-export async function shortenClosed(gate: Gate, files: readonly (CopyFile & StoredDisk)[]): Promise<void> {
-  for (const file of files) {
+/**
+ * Truncates closed qcow2 images to their real lengths, after a migration has extended them to their recorded sizes.
+ * `witnesses`: those of the attachment that had the files open.
+ */
+export async function shortenClosed(
+  gate: Gate,
+  files: readonly (CopyFile & StoredDisk)[],
+  witnesses: readonly WriteWitness[] = [],
+): Promise<void> {
+  for (const [vbd, file] of files.entries()) {
     const { path, sizeBytes, isQcow2 } = file;
     if (!isQcow2 || statSync(path, { throwIfNoEntry: false })?.size !== sizeBytes) continue;
     // Skip a file that another process has open: libvirt may have started the VM meanwhile.
     if ((await findOpenElsewhere(path)).length > 0) continue;
+    const cut = (link: string): Promise<void> => {
+      const change = async (): Promise<void> => shorten(link, sizeBytes);
+      return witnesses[vbd]?.around(change) ?? change();
+    };
     await gate
-      .writing(file, async ({ link }) => shorten(link, sizeBytes), { isRoutine: true })
+      .writing(file, ({ link }) => cut(link), { isRoutine: true })
       // An image that the gate refuses keeps its length, which does no harm.
       .catch((error: unknown) => {
         if (!(error instanceof NodeError)) throw error;

@@ -27,7 +27,8 @@ export async function boot(
   { record, spec, attachment }: { record: DomainRecord; spec: DomainSpec; attachment: Attachment },
 ): Promise<void> {
   // Only `takeOver` adopts a libvirt domain. Just start it here, so that a failed start does not disown it (see below).
-  if (hypervisor.manager !== undefined || !isTheirs(hypervisor, record)) return hypervisor.start(spec);
+  if (hypervisor.manager !== undefined || !isTheirs(hypervisor, record))
+    return attachment.whileBooting(() => hypervisor.start(spec));
   await hypervisor.adoption?.adopt(spec);
   try {
     await moveToExports(attachment);

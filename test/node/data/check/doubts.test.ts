@@ -7,7 +7,7 @@ import { isFine, obstaclesOf } from "../../../../node/contract/check-words.ts";
 import type { Resolution } from "../../../../node/contract/schemas/checks.ts";
 import { BLOCK_SIZE_BYTES as BLOCK } from "../../../../protocol/units.ts";
 import { fillUnknownSums, scan } from "../../../../storage/sums/scan.ts";
-import { flipBit } from "../../../rot.ts";
+import { flipBit, silently } from "../../../rot.ts";
 import { ID, type PointHost } from "../replication/two-hosts.ts";
 import { CheckedHosts } from "./checked-hosts.ts";
 
@@ -21,7 +21,7 @@ beforeEach(async () => {
   hosts = new CheckedHosts();
   await hosts.start({ sizeBytes: 1 << 20 });
   ({ alpha, beta, gamma } = hosts);
-  writeFileSync(fileOf(alpha), Buffer.alloc(1 << 20, 8), { flag: "r+" });
+  silently(fileOf(alpha), (fd) => writeFileSync(fd, Buffer.alloc(1 << 20, 8)));
   await hosts.protect(beta);
 });
 afterEach(() => hosts.stop());

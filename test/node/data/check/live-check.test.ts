@@ -11,7 +11,7 @@ import type { Hypervisor } from "../../../../node/hypervisors/hypervisor.ts";
 import { NO_LOG } from "../../../../node/system/log.ts";
 import { withQcow2Names } from "../../../../protocol/qcow2-names.ts";
 import { scan } from "../../../../storage/sums/scan.ts";
-import { flipBit } from "../../../rot.ts";
+import { flipBit, silently } from "../../../rot.ts";
 import { ID } from "../replication/two-hosts.ts";
 import { StillHypervisor } from "../still-hypervisor.ts";
 import { CheckedHosts } from "./checked-hosts.ts";
@@ -26,7 +26,7 @@ beforeEach(async () => {
   await hosts.start({ sizeBytes: CONTENTS.length });
   const { domains, metadata } = hosts.alpha;
   const vbd = (await metadata.vbds.get(ID, "root"))!;
-  writeFileSync(vbd.path, CONTENTS, { flag: "r+" });
+  silently(vbd.path, (fd) => writeFileSync(fd, CONTENTS));
   const sums = await domains.vbds.sums.edit(ID);
   await scan(vbd.path, sums.of(vbd), { fillsUnknown: true });
   await sums.store();

@@ -249,13 +249,43 @@ describe.skipIf(!hasQemu)("if QEMU uses a vbd's file directly", () => {
     await stage.io(0, "write -P 1 0 4096");
     const lease = await stage.connections.acquire(stage.qmpPath);
     const nodes = await lease.client.execute("query-named-block-nodes", { flat: true });
-    const name = nodes.find((node) => node["node-name"] === "vbd0")!["dirty-bitmaps"]![0]!.name!;
+    const bitmaps = nodes.find((node) => node["node-name"] === "vbd0")!["dirty-bitmaps"]!;
+    const name = bitmaps.find(({ recording }) => recording)!.name!;
     await lease.client.execute("block-dirty-bitmap-remove", { node: "vbd0", name });
     lease.release();
     await attachment.harvest();
     await attachment.beginWindow();
     expect(attachment.startRounds()[0]?.untrusted).toMatch(/bitmap was removed or disabled/);
   });
+
+  test.each([false, true])(
+    "a disk that shrinks and grows counts as written; the daemon is down: %s",
+    async (isDown) => {
+      const resize = async (...sizes: number[]) => {
+        const { client, release } = await stage.connections.acquire(stage.qmpPath);
+        for (const size of sizes) await client.execute("block_resize", { "node-name": "vbd0", size });
+        release();
+      };
+      const { sizeBytes } = stage.folder.vbds[0]!;
+      await resize(sizeBytes);
+      await attachment.harvest();
+      expect([attachment.untrusted()[0], attachment.written()[0]!.population]).toEqual([undefined, 0]);
+
+      if (isDown) await attachment.close();
+      await resize(BLOCK_SIZE_BYTES, sizeBytes);
+      // A partition table has its second copy in the last block.
+      await stage.io(0, `write -P 1 ${(blockCountOf(sizeBytes) - 1) * BLOCK_SIZE_BYTES} 512`);
+      if (isDown) attachment = await QmpAttachment.open(stage.options());
+      await attachment.harvest();
+      await attachment.endWindow();
+      expect(attachment.untrusted()[0]).toMatch(/vbd0 was made smaller/);
+      expect(attachment.written()[0]!.population).toBe(blockCountOf(sizeBytes));
+
+      // The next tracker has a new mark.
+      await attachment.beginWindow();
+      expect(stage.warnings.filter((line) => line.includes("made smaller"))).toHaveLength(1);
+    },
+  );
 
   test("a vbd's record of written blocks is not trusted if another program uses QEMU's NBD server", async () => {
     const { client, release } = await stage.connections.acquire(stage.qmpPath);
