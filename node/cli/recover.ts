@@ -13,6 +13,7 @@ type RecoverOptions = ApiOptions & {
   reason?: string;
   althoughAlive?: boolean;
   althoughOlder?: boolean;
+  dropPoints?: boolean;
   point?: string;
 };
 
@@ -37,24 +38,27 @@ export function addRecover(program: Command): void {
       "--although-older",
       "with --adopt: use this host's replica although another host has a newer or sounder one, which is then given up",
     )
+    .option("--point <name>", "with --adopt: go on from this older recovery point, such as 7.380")
     .option(
-      "--point <name>",
-      "with --adopt: go on from this older recovery point, such as 7.380; this host's other recovery points are lost",
+      "--drop-points",
+      "with --adopt: delete this host's other recovery points, instead of copying them first",
     )
     .action((domain: string, options: RecoverOptions) => recover(domain, options));
 }
 
 async function recover(domain: string, options: RecoverOptions): Promise<void> {
-  const { adopt = false, reason, althoughAlive, althoughOlder, point } = options;
+  const { adopt = false, reason, althoughAlive, althoughOlder, dropPoints, point } = options;
   if (adopt !== (reason !== undefined))
     throw new InvalidArgumentError("--adopt and --reason must be given together");
   if ((althoughAlive || althoughOlder) && !adopt)
     throw new InvalidArgumentError("--although-alive and --although-older need --adopt");
   if (point !== undefined && !adopt) throw new InvalidArgumentError("--point needs --adopt");
+  if (dropPoints && !adopt) throw new InvalidArgumentError("--drop-points needs --adopt");
   await withClient(options, async (client) => {
     const insists = {
       ...(althoughAlive && { althoughAlive }),
       ...(althoughOlder && { althoughOlder }),
+      ...(dropPoints && { dropPoints }),
       ...(point !== undefined && { point }),
     };
     const params = reason === undefined ? { domain } : { domain, adopt: { reason, ...insists } };

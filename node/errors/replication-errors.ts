@@ -61,12 +61,19 @@ export const REPLICATION_ERRORS = {
         ? `the next point repairs the replica. If the VM is off, ${toType`sojourn protect ${domain} --on ${host}`} on its host asks for one`
         : `${way === "adopt" ? `${toType`sojourn points ${domain}`} lists the other replicas; ` : ""}the same command with ${toType`--point ${point}`} uses the disks as they are`,
   ),
-  POINTS_KEPT: entry<{ domain: string; host: string; what: string; reason?: string; missing?: string }>(
+  POINTS_KEPT: entry<{
+    domain: string;
+    host: string;
+    what: string;
+    reason?: string;
+    missing?: string;
+    isAdoption?: true;
+  }>(
     1,
-    "The destination cannot set aside the VM's older points, which a migration would destroy.",
+    "A host cannot set aside the VM's older points, which a migration or an adoption would destroy.",
     ({ domain, host, what, reason }) =>
       `${host} keeps ${what} of ${domain}, which would be lost${reason === undefined ? "" : `, and cannot save a copy first: ${reason}`}`,
-    ({ domain, host, missing }) =>
-      `${missing === undefined ? "make room" : "put that file back"} on ${host}, or ${toType`sojourn migrate ${domain} ${host} --drop-points`} deletes those recovery points`,
+    ({ domain, host, missing, isAdoption }) =>
+      `${missing === undefined ? "make room" : "put that file back"} on ${host}, or ${isAdoption ? toType`sojourn recover ${domain} --adopt --drop-points --reason TEXT` : toType`sojourn migrate ${domain} ${host} --drop-points`} deletes those recovery points`,
   ),
 };

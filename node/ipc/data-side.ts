@@ -230,6 +230,8 @@ export type AdoptionWord = {
   point?: string;
   /** The operator has chosen this state, and has given up later ones on other hosts. */
   isChosen?: boolean;
+  /** The operator gives up this host's other recovery points, so they are not set aside. */
+  dropPoints?: boolean;
   /** The votes, if the VM's voters have elected this host; absent if an operator adopts the VM. */
   election?: Election;
   /** With `election`: when the former owner's first missed lease renewal was due. */

@@ -92,7 +92,7 @@ async function protect(
         ]),
     ...((schedule.keep ?? 1) > 1
       ? [
-          `a move or a failover of ${name} to ${hostName} sets the older points there aside, in a second copy of its disks`,
+          `a move or a failover of ${name} to ${hostName} sets the older points there aside, in a second copy of its disks; a failover waits only for a clone or a small copy`,
         ]
       : []),
   ];
@@ -169,7 +169,7 @@ async function points(deps: ApiDeps, query: string): Promise<Api["points"]["resu
     const { points: [newest] = [], setAside } = held.get(host) ?? {};
     if (scheduled.some((row) => row.host === host)) return [];
     // Skip copies that a migration left behind (`.end`): `sojourn replicas` lists those.
-    if (newest !== undefined && !newest.name.endsWith(".end"))
+    if (newest !== undefined && (!newest.name.endsWith(".end") || newest.ownEndUntilMs !== undefined))
       return [{ host, hostName, point: pointOf(newest) }];
     return setAside === undefined ? [] : [{ host, hostName }];
   });

@@ -257,6 +257,7 @@ export const domainMethods = {
           user: z.string().min(1).max(256).exactOptional(),
           althoughAlive: z.boolean().exactOptional(),
           althoughOlder: z.boolean().exactOptional(),
+          dropPoints: z.boolean().describe("do not set this host's other points aside").exactOptional(),
           point: z
             .string()
             .min(1)

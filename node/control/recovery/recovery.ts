@@ -45,6 +45,7 @@ type AdoptRequest = {
   user: string;
   althoughAlive?: boolean;
   althoughOlder?: boolean;
+  dropPoints?: boolean;
   point?: string;
 };
 export type RecoverRequest = { adopt?: AdoptRequest };

@@ -6,8 +6,10 @@
  * another host claims it.
  */
 
+import { randomUUID } from "node:crypto";
 import { toType } from "../../../protocol/command-text.ts";
 import { repaired } from "../../../protocol/failover/guard.ts";
+import { OWN_END_KEPT_MS } from "../../../protocol/points/kept.ts";
 import { NOBODY } from "../../../protocol/recovery.ts";
 import { SpaceReserve } from "../../../storage/files/space-reserve.ts";
 import { LevelMetadata, type Metadata } from "../../../storage/metadata/metadata.ts";
@@ -89,7 +91,8 @@ export async function refuseUnfinishedRepair(dataDir: string): Promise<void> {
 
 /**
  * Marks the VM as owned by no host, and raises its generation, the number that normally grows with each move. This
- * host's copy stays, as a replica of the generation before.
+ * host's copy stays, as a replica of the generation before. It counts as a last state (POINTS.md §22.7): another host
+ * may have adopted the VM, and lack the last writes.
  */
 export async function disown(
   metadata: Metadata,
@@ -97,7 +100,9 @@ export async function disown(
   { host, reason }: { host: string; reason: string },
 ): Promise<void> {
   const { id, generation, guestGeneration = generation } = record;
-  const replica = { domain: id, host, generation, updatedAt: Date.now(), state: "whole", reason } as const;
+  const nowMs = Date.now();
+  const newest = { generation, atMs: nowMs, ownEndUntilMs: nowMs + OWN_END_KEPT_MS };
+  const replica = { domain: id, host, generation, updatedAt: nowMs, state: "whole", reason } as const;
   const entries = (await metadata.journal.list()).filter(
     ({ domain, role }) => domain === id && role === "source",
   );
@@ -108,5 +113,7 @@ export async function disown(
     // disks.
     domain: { ...record, owner: NOBODY, generation: generation + 1, state: "away", guestGeneration },
     replicas: [replica],
+    point: { domain: id, labelledAt: nowMs, source: host, state: randomUUID(), whole: { generation } },
+    keptPoints: { domain: id, keep: 1, newest, older: [] },
   });
 }

@@ -243,7 +243,7 @@ export class DomainRecovery {
   /** `whole`: the state of this host's copy, if it receives recovery points. Nothing writes to the copy now. */
   async #adopt(
     id: string,
-    { reason, user, heard, rival, point: named, ...votes }: AdoptionWord,
+    { reason, user, heard, rival, point: named, dropPoints, ...votes }: AdoptionWord,
     whole: WholeState | undefined,
   ): Promise<{ did: string }> {
     const { domains, metadata, migrations, self, clock, log } = this.#deps;
@@ -266,8 +266,9 @@ export class DomainRecovery {
         domain: found.name,
         reason: "a migration has written to its replica meanwhile; try again",
       });
-    const choice = { point: named, isFailover: votes.election !== undefined };
-    const notes = adoption.from === "replica" ? await this.#deps.points.beforeAdoption(found, choice) : [];
+    const choice = { point: named, isFailover: votes.election !== undefined, mayDropPoints: dropPoints };
+    const { notes = [], pointsLost } =
+      adoption.from === "replica" ? await this.#deps.points.beforeAdoption(found, choice) : {};
     const chosen = await this.#chosen(id, adoption.from, named, whole);
     const point = chosen?.point;
     const arrived = adoption.from === "replica" ? undefined : await this.#arrivedSettings(mine);
@@ -310,6 +311,7 @@ export class DomainRecovery {
     const dated = {
       ...(adoption.from === "replica" && { replica: chosen?.generation ?? adoption.replica }),
       ...(point && { pointAtMs: point.atMs }),
+      ...(pointsLost !== undefined && { pointsLost }),
     };
     const facts = { from: adoption.from, reason, user, previousOwner: previous, because, ...dated, ...votes };
     const damagedBytes = await domains.vbds.sums.damagedBytes(id);

@@ -63,14 +63,6 @@ export async function prepareFiles(
   return { vbds, created };
 }
 
-/**
- * Whether one disk has gone and another has come. It may be the same disk under a new name: the replica's points would
- * then have an empty file in place of its data.
- */
-export function hasReplacedVbd(known: Vbds, domain: Vbds): boolean {
-  return hasMoreVbds(known, domain) && hasMoreVbds(domain, known);
-}
-
 /** Whether `one` has a disk that `other` lacks. */
 export function hasMoreVbds(one: Vbds, other: Vbds): boolean {
   return one.vbds.some(({ name }) => other.vbds.every((vbd) => vbd.name !== name));

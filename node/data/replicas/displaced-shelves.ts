@@ -4,15 +4,12 @@ import { POINTS_LOST_MAX } from "../../../protocol/limits.ts";
 import type { PointsLost } from "../../../protocol/messages.ts";
 import { isSameState, nameOfState, type State } from "../../../protocol/points/kept.ts";
 
-/** A folder's states, the newest first, and the space that it takes. */
-type Folder = { states: readonly State[]; bytes: number };
-
-/** `spareBytes`: the host's spare space before the new folder is made. */
-type Added = Folder & { keep: number; spareBytes: number };
+/** A folder's states, the newest first, and how many points the replica kept when it was made. */
+type Folder = { states: readonly State[]; keep: number };
 
 /** `earlier`: the folders, the newest first. One with `isSpared` stays in any case. */
 export function displacedBy<F extends Folder & { isSpared: boolean }>(
-  added: Added,
+  added: Folder,
   earlier: readonly F[],
 ): { displaced: F[]; lost: PointsLost | undefined } {
   const isOrdinary = ({ ownEndUntilMs }: State): boolean => ownEndUntilMs === undefined;
@@ -20,22 +17,17 @@ export function displacedBy<F extends Folder & { isSpared: boolean }>(
   const dispensable = earlier.filter(
     ({ states, isSpared }) => !isSpared && states.every((state) => isOrdinary(state) || isAdded(state)),
   );
+  // A former owner's replica begins with a `keep` of 1, which no operator has typed.
+  const keep = Math.max(...[added, ...earlier].map((folder) => folder.keep));
   const wanted = statesIn([added, ...earlier])
     .filter(isOrdinary)
-    .slice(0, added.keep);
+    .slice(0, keep);
   const displaced = dispensable.filter(({ states }) =>
     states.every((state) => isAdded(state) || !hasState(wanted, state)),
   );
-  // Leave room for one more folder, or this host would refuse the VM's next visit.
-  const isShort = (): boolean =>
-    displaced.reduce((sum, { bytes }) => sum + bytes, added.spareBytes) < 2 * added.bytes;
-  for (const folder of dispensable.toReversed())
-    if (isShort() && !displaced.includes(folder)) displaced.push(folder);
   const left = statesIn([added, ...earlier.filter((folder) => !displaced.includes(folder))]);
   const lost = statesIn(earlier).filter((state) => !hasState(left, state));
-  const reason = lost.some((state) => hasState(wanted, state))
-    ? "it has too little spare disk space"
-    : `it has as many newer ones as --keep ${added.keep} asks for`;
+  const reason = `it has as many newer ones as --keep ${keep} asks for`;
   const points = lost.slice(0, POINTS_LOST_MAX).map(nameOfState);
   return { displaced, lost: points.length === 0 ? undefined : { points, reason } };
 }

@@ -4,13 +4,14 @@ import { addAbortListener } from "node:events";
 import { messageOf } from "../../../protocol/errors.ts";
 import { POINTS_PROTOCOL, PROTOCOL_VERSION } from "../../../protocol/limits.ts";
 import type { DomainDescription, Point, PointsLost, SourceMessage } from "../../../protocol/messages.ts";
-import { nameOfState } from "../../../protocol/points/kept.ts";
+import { isSameState, nameOfState } from "../../../protocol/points/kept.ts";
 import type { PointSenderMessage } from "../../../protocol/points/messages.ts";
 import { BLOCK_SIZE_BYTES } from "../../../protocol/units.ts";
 import { hasHome } from "../../../storage/files/disk-threads.ts";
 import type { KeptPointsRecord } from "../../../storage/metadata/point-records.ts";
 import { presentPoint } from "../../../storage/metadata/point-repository.ts";
 import type { SumSeal } from "../../../storage/sums/sum-seal.ts";
+import { pointsText } from "../../contract/replication-notes.ts";
 import { NodeError } from "../../errors/errors.ts";
 import { refusalOf } from "../../errors/peer-words.ts";
 import type { ControlSide } from "../../ipc/control-side.ts";
@@ -40,6 +41,12 @@ export type IncomingPointsDeps = Omit<ReceptionDeps, "kept"> &
     domains: Pick<HostDomains, "hypervisor" | "jobs">;
     control: Pick<ControlSide, "isPointLost">;
   };
+
+/** `mayDropPoints`: the operator gives the replica's other states up. */
+type AdoptionChoice = { point: string | undefined; isFailover: boolean; mayDropPoints?: boolean | undefined };
+
+/** What the operator has to know. `pointsLost` names the states that a failover has given up. */
+type AdoptionNotes = { notes: string[]; pointsLost?: string };
 
 /** A session that has not sent its first message after this time is ended. */
 const FIRST_MESSAGE_TIMEOUT_MS = 10_000;
@@ -184,33 +191,38 @@ export class IncomingPoints {
   }
 
   /**
-   * Prepares the adoption of the replica's state `point`, by default the newest one. Returns what the operator has to
-   * know. Throws POINT_UNKNOWN, and POINT_CHANGED unless the operator has named the point or the voters have decided.
-   * Only call this within `fromWhole`.
+   * Prepares the adoption of the replica's state `point`, by default the newest one: sets all other states aside. Throws
+   * POINT_UNKNOWN. Unless the voters have decided, also throws POINTS_KEPT, and POINT_CHANGED for a point that the
+   * operator has not named. Only call this within `fromWhole`.
    */
   async beforeAdoption(
     { id, name: domain }: { id: string; name: string },
-    { point, isFailover }: { point: string | undefined; isFailover: boolean },
-  ): Promise<string[]> {
+    { point, isFailover, mayDropPoints }: AdoptionChoice,
+  ): Promise<AdoptionNotes> {
     const { kept, hostName: host } = this.#deps;
-    const [newest] = await this.list(id);
-    if (newest === undefined) return [];
+    if ((await kept.held(id)) === undefined) return { notes: [] };
     await this.#refuseOthersFiles(id);
+    const { state: chosen } = await kept.find(id, point);
     const isChanged = await kept.isChanged(id, point);
     if (isChanged && point === undefined && !isFailover)
-      throw new NodeError("POINT_CHANGED", { domain, host, point: newest.name, way: "adopt" });
+      throw new NodeError("POINT_CHANGED", { domain, host, point: nameOfState(chosen), way: "adopt" });
     const notes = isChanged ? ["its disks have the changes of another program"] : [];
+    if (mayDropPoints) return { notes };
     try {
-      // The VM is down, so save only the states that exist nowhere else, and never let a failure prevent the adoption.
-      const { saved } = await this.#aside.add(id, {
-        only: (state) => state.ownEndUntilMs !== undefined && nameOfState(state) !== (point ?? newest.name),
+      const { saved, lost } = await this.#aside.add(id, {
+        only: (state) => !isSameState(state, chosen),
+        withNewest: true,
         ...(isFailover && { copyBytesMax: FAILOVER_COPY_BYTES_MAX }),
       });
-      return [...notes, ...saved.map((state) => `point ${nameOfState(state)} was set aside`)];
+      if (saved.length > 0) notes.push(`it has set aside its recovery ${pointsText(saved.map(nameOfState))}`);
+      if (lost) notes.push(`it has deleted the set-aside ${pointsText(lost.points)}: ${lost.reason}`);
+      return { notes };
     } catch (error) {
       if (!(error instanceof NodeError) || error.code !== "POINTS_KEPT") throw error;
       const { what, reason } = error.detail as { what: string; reason: string };
-      return [...notes, `${what} could not be set aside, and is lost: ${reason}`];
+      if (!isFailover) throw new NodeError("POINTS_KEPT", { domain, host, what, reason, isAdoption: true });
+      const pointsLost = `${what} could not be set aside`;
+      return { notes: [...notes, `${pointsLost}: ${reason}`], pointsLost };
     }
   }
 

@@ -76,7 +76,7 @@ export class KeptPoints {
     const { metadata, domains, paths, self, hostName: host } = this.#deps;
     const pinned = await this.#locked(domain, async () => {
       refuse();
-      const { held, state: found } = await this.#find(domain, point);
+      const { held, state: found } = await this.find(domain, point);
       const record = (await metadata.domains.get(domain))!;
       const names = { domain: record.name, host, isNamed: point !== undefined };
       const write = isForCheck ? undefined : await foreignWriteOf(this.#deps, domain);
@@ -117,7 +117,7 @@ export class KeptPoints {
    * Whether another program has written to the state with this name, by default the newest one. Throws POINT_UNKNOWN.
    */
   async isChanged(domain: string, name?: string): Promise<boolean> {
-    const { state } = await this.#find(domain, name);
+    const { state } = await this.find(domain, name);
     return state.isChanged ?? (await foreignWriteOf(this.#deps, domain))?.isWritten ?? false;
   }
 
@@ -214,16 +214,15 @@ export class KeptPoints {
   }
 
   /**
-   * Drops the states that `keep` no longer covers, and those that `isGivenUp` selects. Pinned states stay, unless
-   * they are given up with `endsReaders`. `keepMax` lowers `keep` first.
+   * Drops the states that `keep` no longer covers, and those that `isGivenUp` selects. Pinned states stay.
+   * `keepMax` lowers `keep` first.
    */
   async prune(
     domain: string,
     {
       isGivenUp = () => false,
-      endsReaders = false,
       keepMax = Infinity,
-    }: { isGivenUp?(state: HeldState): boolean; endsReaders?: boolean; keepMax?: number } = {},
+    }: { isGivenUp?(state: HeldState): boolean; keepMax?: number } = {},
   ): Promise<void> {
     await this.#change(domain, async () => {
       const found = await heldStates(this.#deps, domain);
@@ -231,8 +230,7 @@ export class KeptPoints {
       const held = { ...found, keep: Math.min(found.keep, keepMax) };
       const { ownEndUntilMs, isLaterState: _isLater, ...ordinary } = held.newest;
       const isEndGivenUp = ownEndUntilMs !== undefined && isGivenUp(held.newest);
-      const isNeeded = this.#staying({ ...held, older: held.older.filter((state) => !isGivenUp(state)) });
-      const stays = (state: OlderState): boolean => isNeeded(state) && !(endsReaders && isGivenUp(state));
+      const stays = this.#staying({ ...held, older: held.older.filter((state) => !isGivenUp(state)) });
       if (held.older.every(stays) && !isEndGivenUp) return undefined;
       const older: OlderState[] = [];
       for (const state of held.older.toReversed()) {
@@ -351,7 +349,7 @@ export class KeptPoints {
    */
   async goBackTo(domain: string, name: string): Promise<WholeState> {
     const { metadata, self, paths } = this.#deps;
-    const { held, state } = await this.#find(domain, name);
+    const { held, state } = await this.find(domain, name);
     const steps = held.older.slice(0, held.older.indexOf(state as OlderState) + 1);
     const { gate } = this.#deps.domains.vbds;
     // Ask the gate now, because each step first gives up the newer state.
@@ -386,7 +384,8 @@ export class KeptPoints {
     });
   }
 
-  async #find(
+  /** Returns the state with this name, by default the newest one. Throws POINT_UNKNOWN. */
+  async find(
     domain: string,
     name: string | undefined,
   ): Promise<{ held: KeptPointsRecord; state: HeldState }> {

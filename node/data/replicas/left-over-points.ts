@@ -2,6 +2,7 @@
 
 import { existsSync } from "node:fs";
 import { isSameState, nameOfState, wantedOf } from "../../../protocol/points/kept.ts";
+import { NOBODY } from "../../../protocol/recovery.ts";
 import { occupiedBytes } from "../../../storage/files/path-size.ts";
 import type { HeldState, KeptPointsRecord, OlderState } from "../../../storage/metadata/point-records.ts";
 import { presentPoint } from "../../../storage/metadata/point-repository.ts";
@@ -49,6 +50,8 @@ export async function unwantedOf(
     !wanted.includes(state.atMs) ||
     damaged.some((each) => isSameState(each, state));
   const older = { held, isScheduled, isGivenUp, damaged };
+  // After a repair or a new key, the replica may be the VM's only disks, and waits for `recover --adopt`.
+  if ((await metadata.domains.get(domain))?.owner === NOBODY) return { ...older, isGivenUp: () => false };
   if (held?.newest.ownEndUntilMs !== undefined && held.older.length === 0)
     return { ...older, whole: reasonOf(held.newest, isScheduled) };
   const { arriving } = (await presentPoint(metadata, { domain, self })) ?? {};

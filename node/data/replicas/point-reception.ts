@@ -36,15 +36,7 @@ import { withFormats } from "../domains/disks/qcow2-vbds.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
 import type { ReceptionRoom } from "../transfer/reception-room.ts";
 import { changeChoices } from "./choices.ts";
-import {
-  hasMoreVbds,
-  hasOtherBase,
-  hasReplacedVbd,
-  haveSameDisks,
-  haveSameVbds,
-  isDescribed,
-  prepareFiles,
-} from "./copy-files.ts";
+import { haveSameDisks, haveSameVbds, isDescribed, prepareFiles } from "./copy-files.ts";
 import {
   type CopyStateDeps,
   hasAllFiles,
@@ -58,7 +50,7 @@ import {
 } from "./copy-state.ts";
 import { contentsOf } from "./foreign-writes.ts";
 import type { KeptPoints } from "./kept-points.ts";
-import { moveLastStatesAside, refuseForeignLastState } from "./last-states.ts";
+import { refuseForeignLastState, setAsideBeforePoint } from "./last-states.ts";
 import { say } from "./point-link.ts";
 import { Rearrangement, type RearrangementDeps } from "./rearrangement.ts";
 import { ReplicaWriter } from "./replica-writer.ts";
@@ -158,8 +150,7 @@ export class PointReception {
         ? { generation: found.label!.generation }
         : undefined;
     let whole = record === undefined ? end : record.whole;
-    if (known !== undefined && rearrangement === undefined && (await this.#losesPoints(known)))
-      whole = undefined;
+    if (known !== undefined && rearrangement === undefined && (await this.#losesPoints())) whole = undefined;
     // If the daemon was killed during a point, other programs' writes cannot be detected. So the source compares the
     // replica. A failed sync leaves the same record.
     const wasKilled = record !== undefined && found.state === "killed";
@@ -223,15 +214,13 @@ export class PointReception {
   }
 
   /**
-   * Whether the replica's points go, because the VM has other disks or a file is missing. First saves those that no
-   * other host has.
+   * Whether the replica's points go, because a file is missing. Throws PEER_REFUSED if its other files are a last state.
    */
-  async #losesPoints(known: DomainRecord): Promise<boolean> {
+  async #losesPoints(): Promise<boolean> {
     const { domain } = this.#begin;
-    const isComplete = hasAllFiles(await ownCopy(this.#deps, domain.id));
-    const isOther = !isComplete || hasReplacedVbd(known, domain) || hasOtherBase(known, domain);
-    if (!isOther && !hasMoreVbds(known, domain)) return false;
-    return (await moveLastStatesAside(this.#deps, domain)) || isOther;
+    if (hasAllFiles(await ownCopy(this.#deps, domain.id))) return false;
+    await setAsideBeforePoint(this.#deps, domain);
+    return true;
   }
 
   /** Lets the source send only what was written since the replica's point, whichever host has sent that point. */

@@ -1,5 +1,5 @@
 /**
- * Receives the first recovery point after a libvirt VM has got other disks (POINTS.md §22.10). Until that point is
+ * Receives the first recovery point after a VM has got other disks (POINTS.md §22.10). Until that point is
  * complete, the replica keeps its former disks and settings, so a failover still finds a complete VM.
  */
 
@@ -14,7 +14,7 @@ import type { DiskSums } from "../domains/disks/disk-sums.ts";
 import { identifiedAsHeld } from "../domains/disks/vbd-identity.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
 import type { ReceptionRoom } from "../transfer/reception-room.ts";
-import { prepareFiles } from "./copy-files.ts";
+import { hasMoreVbds, hasOtherBase, prepareFiles } from "./copy-files.ts";
 import type { CopyStateDeps } from "./copy-state.ts";
 import type { KeptPoints } from "./kept-points.ts";
 import { setAsideBeforePoint } from "./last-states.ts";
@@ -55,14 +55,16 @@ export class Rearrangement {
     domain: DomainDescription,
   ): Promise<Rearrangement | undefined> {
     const host = { ...deps, hypervisor: deps.domains.hypervisorFor(domain) };
-    if (known === undefined || host.hypervisor.manager === undefined) return undefined;
+    if (known === undefined) return undefined;
     const { copies, namesakes } = await renamesOf(host, domain);
     // Two files cannot be written under one name. If a former name is in use again, all these disks get new files.
     const renamed = namesakes.length === 0 ? copies : new Map<string, VbdRecord>();
     const otherForms = (await disksOfOtherForm(host, domain)).map(({ name }) => name);
     const replaced = [...otherForms, ...namesakes, ...copies.keys()].filter((name) => !renamed.has(name));
     const namesOf = ({ vbds }: DomainDescription): string => `${vbds.map(({ name }) => name).sort()}`;
-    const fits = replaced.length + renamed.size === 0 && namesOf(known) === namesOf(domain);
+    // libvirt's settings list the disks, so there an older point does not fit a VM with one more disk either.
+    const hasAll = host.hypervisor.manager ? namesOf(known) === namesOf(domain) : !hasMoreVbds(known, domain);
+    const fits = replaced.length + renamed.size === 0 && hasAll && !hasOtherBase(known, domain);
     return fits ? undefined : new Rearrangement(host, { known, domain, replaced, renamed });
   }
 

@@ -64,6 +64,8 @@ export type SetAsideDeps = CopyStateDeps & {
 export type SetAsideOptions = {
   /** Selects among the states that would be lost; by default all are set aside. */
   only?(state: HeldState): boolean;
+  /** The replica's present state would be lost too, although it is an ordinary point. */
+  withNewest?: boolean;
   /** Give up if more than this has to be copied, because the file system cannot clone files. */
   copyBytesMax?: number;
   /** Also keep the newest existing folder of set-aside points. */
@@ -192,19 +194,16 @@ export class SetAsidePoints {
   }
 
   async #displacedBy(
-    { domain, held, bytes }: Plan,
-    { only, sparesNewest = false }: SetAsideOptions,
+    { domain, held }: Plan,
+    { sparesNewest = false }: SetAsideOptions,
   ): Promise<{ displaced: Shelf[]; lost: PointsLost | undefined }> {
-    const earlier = (await this.shelves(domain.id)).map(async (shelf, index) => {
-      const states = statesOf(shelf.held);
-      // Ordinary points never give way to an adoption, which sets none aside.
-      const isUnrelated =
-        only !== undefined && states.some(({ ownEndUntilMs }) => ownEndUntilMs === undefined);
-      const isSpared = isUnrelated || (sparesNewest && index === 0) || this.#pinsOf(shelf.folder).length > 0;
-      return { ...shelf, states, isSpared, bytes: await bytesOfFolder(shelf.folder) };
-    });
-    const [folders, spareBytes] = await Promise.all([Promise.all(earlier), this.#deps.room.availableBytes()]);
-    return displacedBy({ states: statesOf(held), bytes, keep: held.keep, spareBytes }, folders);
+    const earlier = (await this.shelves(domain.id)).map((shelf, index) => ({
+      ...shelf,
+      states: statesOf(shelf.held),
+      keep: shelf.held.keep,
+      isSpared: (sparesNewest && index === 0) || this.#pinsOf(shelf.folder).length > 0,
+    }));
+    return displacedBy({ states: statesOf(held), keep: held.keep }, earlier);
   }
 
   /**
@@ -314,11 +313,12 @@ export class SetAsidePoints {
   }
 
   /** Chooses the states to set aside. Undefined if all states that a guest would destroy are already saved. */
-  async #plan(id: string, { only = () => true }: SetAsideOptions): Promise<Plan | undefined> {
+  async #plan(id: string, { only = () => true, withNewest }: SetAsideOptions): Promise<Plan | undefined> {
     const { kept, metadata, domains, paths, clock } = this.#deps;
     const live = await kept.held(id);
     if (live === undefined) return undefined;
-    const lost = preciousOf(live, clock.wallMs()).filter(only);
+    const precious = preciousOf(live, clock.wallMs());
+    const lost = [...new Set([...(withNewest ? [live.newest] : []), ...precious])].filter(only);
     if (lost.length === 0) return undefined;
     const safe = (await this.shelves(id)).flatMap(({ held }) => statesOf(held));
     const unsaved = lost.filter((state) => !safe.some((each) => isSameState(each, state)));
@@ -327,7 +327,7 @@ export class SetAsidePoints {
     const files = await domains.vbds.filesOf(domain);
     const missing = files.map(({ path }) => path).filter((path) => !isPresent(path));
     // Without one of the files, no state can be pinned. But the other files may themselves be a last state.
-    const areFilesPrecious = unsaved[0] === live.newest;
+    const areFilesPrecious = unsaved[0] === live.newest && precious[0] === live.newest;
     const hasRemains = areFilesPrecious && missing.length < files.length;
     if (missing.length > 0 && !hasRemains) return undefined;
     const all = statesOf(live);

@@ -247,17 +247,21 @@ async function cutShort(): Promise<void> {
 }
 
 test.each([
-  { change: "renamed", vbds: ["root", "archive"], kept: [] },
-  { change: "added", vbds: ["root", "data", "archive"], kept: ["3.2", "3.1"] },
-  { change: "removed", vbds: ["root"], kept: ["3.2", "3.1"] },
-])("after a vbd was $change, the copy keeps the points $kept", async ({ vbds, kept }) => {
-  await send(2, 3);
-  await setVbds(vbds);
-  await cutShort();
-  expect(await names()).toEqual(kept);
-  await hosts.send({ keep: 3 });
-  expect(await names()).toEqual(["3.4", ...kept]);
-});
+  { change: "renamed", vbds: ["root", "archive"], kept: [], aside: ["3.2", "3.1"] },
+  { change: "added", vbds: ["root", "data", "archive"], kept: ["3.2", "3.1"], aside: [] },
+  { change: "removed", vbds: ["root"], kept: [], aside: ["3.2", "3.1"] },
+])(
+  "after a vbd was $change, the copy keeps the points $kept, and sets $aside aside",
+  async ({ vbds, kept, aside }) => {
+    await send(2, 3);
+    await setVbds(vbds);
+    await cutShort();
+    expect(await names()).toEqual(["3.2", "3.1"]);
+    await hosts.send({ keep: 3 });
+    expect(await names()).toEqual(["3.4", ...kept]);
+    await expectSetAside(aside);
+  },
+);
 
 test.each([
   { what: "nothing", label: "whole" },
@@ -426,10 +430,9 @@ function writeAsAnotherProgram(): void {
   writeFileSync(hosts.beta.paths.vbdFile(ID, "root"), "x", { flag: "r+" });
 }
 
-function adopt(point?: string, isFailover = false): Promise<string[]> {
-  return hosts.points.fromWhole(ID, () =>
-    hosts.points.beforeAdoption({ id: ID, name: "web" }, { point, isFailover }),
-  );
+async function adopt(point?: string, isFailover = false): Promise<string[]> {
+  const prepare = () => hosts.points.beforeAdoption({ id: ID, name: "web" }, { point, isFailover });
+  return (await hosts.points.fromWhole(ID, prepare)).notes;
 }
 
 test.each(["a whole point", "an incomplete recovery point"])(
@@ -449,7 +452,7 @@ test.each(["a whole point", "an incomplete recovery point"])(
     // Undoing the point that was cut short has hidden the write from the files.
     await expect(hosts.points.pin(ID, { point: "3.1", onEnd })).rejects.toMatchObject(changed);
     expect((await hosts.points.held(ID)).points).toMatchObject([{ isChanged: true }, { isChanged: true }]);
-    expect(await adopt("3.2")).toEqual(["its disks have the changes of another program"]);
+    expect(await adopt("3.2")).toContain("its disks have the changes of another program");
     await send(1, 1);
     const repaired = await hosts.points.pin(ID, { onEnd });
     expect([contentsOf(repaired), repaired.warning]).toEqual([wholes.get("3.3"), undefined]);
@@ -585,10 +588,10 @@ describe.each([
     await send(newer, 3);
     await setVbds(vbds);
     await cutShort();
-    await expectSetAside(["3.1"]);
     await hosts.write(0, 0, 77);
     await hosts.send({ keep: 3 });
     await hosts.points.stop();
+    await expectSetAside(newer === 0 ? ["3.1"] : ["3.3", "3.2", "3.1"]);
     await hosts.points.setAside(ID, new AbortController().signal);
     const pin = (await hosts.points.pinSetAside(ID, { point: "3.1", onEnd }))!;
     expect(contentsOf(pin)).toEqual(wholes.get("3.1"));
@@ -620,7 +623,7 @@ test("an own end that is being read when a disk goes is served from the complete
   await hosts.send({ keep: 3 });
   await hosts.points.stop();
   expect(ends).toHaveLength(1);
-  await expectSetAside(["3.1"]);
+  await expectSetAside(["3.3", "3.2", "3.1"]);
 });
 
 describe("a replica that is at its own end, and lacks a file,", () => {
@@ -728,13 +731,13 @@ test("a starting daemon deletes points whose time is over, and what a crash has 
   expect(await setAsideFolders(paths, ID)).toEqual([]);
 });
 
-test("an adoption sets an own end aside, and goes on without room for that, but says so", async () => {
+test("a failover sets an own end aside, and goes on without room for that, but says so", async () => {
   await keepOwnEnd();
   await send(1, 1);
   hosts.beta.limits.freeBytesMin = FULL;
   expect(await adopt(undefined, true)).toEqual([
-    expect.stringContaining("could not be set aside, and is lost"),
+    expect.stringContaining("could not be set aside: the copy needs"),
   ]);
   hosts.beta.limits.freeBytesMin = 1;
-  expect(await adopt(undefined, true)).toEqual(["point 3.1 was set aside"]);
+  expect(await adopt(undefined, true)).toEqual(["it has set aside its recovery point 3.1"]);
 });

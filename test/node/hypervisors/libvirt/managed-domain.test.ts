@@ -362,7 +362,7 @@ test.each([
   }
   const points = {
     fromWhole: (_id: string, work: (state: unknown) => unknown) => work(whole),
-    beforeAdoption: async () => [],
+    beforeAdoption: async () => ({ notes: [] }),
   };
   const sign = () => Buffer.alloc(64);
   const recovery = new DomainRecovery({

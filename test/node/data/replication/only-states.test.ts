@@ -1,0 +1,96 @@
+/** No step deletes a state of a VM's disks that exists nowhere else. */
+
+import { readFileSync } from "node:fs";
+import { describe, expect, test } from "vitest";
+import { disown } from "../../../../node/control/recovery/repair.ts";
+import { BLOCK_SIZE_BYTES } from "../../../../protocol/units.ts";
+import { type RunningHost, startHosts } from "../data-hosts.ts";
+
+/** Returns the first byte of the first disk in each state that the host lists, by the state's name. */
+async function statesOn({ parts }: RunningHost, id: string): Promise<Record<string, number>> {
+  const { points, setAside = [] } = await parts.points.held(id);
+  const bytes: Record<string, number> = {};
+  for (const { name: point } of [...points, ...setAside]) {
+    const request = { point, onEnd: async () => undefined };
+    const pin = (await parts.points.pinSetAside(id, request)) ?? (await parts.points.pin(id, request));
+    const [store, block] = [pin.open(pin.vbds[0]!), Buffer.alloc(BLOCK_SIZE_BYTES)];
+    await store.read(0, block, "bulk");
+    await store.close();
+    await pin.release();
+    bytes[point] = block[0]!;
+  }
+  return bytes;
+}
+
+/** Beta gets these many points of alpha's VM. The first byte of point 1.N is N. */
+async function replicated(count: number, keep = count) {
+  const hosts = await startHosts();
+  const { alpha, beta } = hosts;
+  const id = await alpha.create();
+  for (let byte = 1; byte <= count; byte++) {
+    await alpha.write(id, { block: 0, byte });
+    await (byte === 1 ? alpha.protect(id, beta, { keep }) : alpha.point(id));
+  }
+  return Object.assign(hosts, { id });
+}
+
+describe("an adoption", () => {
+  test.each([
+    { count: 3, word: {}, byte: 3, states: { "1.3": 3, "1.2": 2, "1.1": 1 } },
+    { count: 3, word: { point: "1.2" }, byte: 2, states: { "1.3": 3, "1.2": 2, "1.1": 1 } },
+    { count: 2, word: { point: "1.1" }, byte: 1, states: { "1.2": 2 } },
+    { count: 3, word: { dropPoints: true }, byte: 3, states: {} },
+    { count: 1, word: {}, byte: 1, states: {} },
+  ])("with $word sets $states aside", async ({ count, word, byte, states }) => {
+    const { alpha, beta, id } = await replicated(count);
+    await alpha.stop();
+    await beta.adopt(id, word);
+    expect((await beta.disk(id))[0]).toBe(byte);
+    await beta.write(id, { block: 0, byte: 99 });
+    expect(await statesOn(beta, id)).toEqual(states);
+  });
+
+  test("without room for the other points is refused, until the operator gives them up", async () => {
+    const { alpha, beta, id } = await replicated(2);
+    await alpha.stop();
+    beta.process.limits.freeBytesMin = Number.MAX_SAFE_INTEGER;
+    const remedy = expect.stringContaining("--adopt --drop-points");
+    await expect(beta.adopt(id)).rejects.toMatchObject({ code: "POINTS_KEPT", remedy });
+    expect(await statesOn(beta, id)).toEqual({ "1.2": 2, "1.1": 1 });
+    await beta.adopt(id, { dropPoints: true });
+  });
+});
+
+test("a renamed disk sets the points aside", async () => {
+  const { alpha, beta, id } = await replicated(2, 5);
+  await alpha.service.domains.halt(id);
+  await alpha.point(id);
+  await alpha.service.domains.change({ domain: id, renamedVbds: [{ from: "root", to: "system" }] });
+  await alpha.point(id);
+  expect(await statesOn(beta, id)).toMatchObject({ "1.2": 2, "1.1": 1 });
+  expect(readFileSync(await beta.pathOf(id, "system"))[0]).toBe(2);
+});
+
+describe.each(["stopped", "crashed"])(
+  "a host with a new key keeps the last writes of a VM that had %s",
+  (end) => {
+    test.each(["a migration", "a point"])("when %s comes from the adopter", async (what) => {
+      const { alpha, beta } = await startHosts();
+      const id = await beta.create();
+      await beta.write(id, { block: 0, byte: 1 });
+      await beta.migrate(id, alpha);
+      await alpha.write(id, { block: 0, byte: 2 });
+      if (end === "stopped") await alpha.service.domains.halt(id);
+      await alpha.stop();
+      await alpha.hypervisor.destroy(id);
+      const { metadata } = alpha.parts;
+      await disown(metadata, (await metadata.domains.get(id))!, { host: "alpha", reason: "a new key" });
+      await beta.adopt(id, { heard: 3 });
+      await alpha.start();
+      expect(await alpha.service.domains.leftOver()).toEqual([]);
+      await (what === "a point" ? beta.protect(id, alpha) : beta.migrate(id, alpha));
+      expect((await alpha.disk(id))[0]).toBe(1);
+      expect(await statesOn(alpha, id)).toMatchObject({ "2.end": 2 });
+    });
+  },
+);
