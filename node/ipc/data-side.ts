@@ -91,6 +91,9 @@ export type LeftOver = {
   stays?: true;
 };
 
+/** `left`: the paths that stay, because Sojourn did not create them, or they are in use. */
+export type Purged = { removed: readonly LeftOver[]; left: readonly string[] };
+
 /**
  * Asks that `host` get a recovery point of the VM every `everyMs`. If the host has a schedule, the options that are absent
  * stay as they are. `name`: that host's name, for messages.
@@ -284,7 +287,7 @@ export type DomainSide = {
   /** Lists the left-over files of this host. */
   leftOver(): Promise<readonly LeftOver[]>;
   /** Deletes the left-over files of one VM. Files that Sojourn did not create stay, and their paths are returned. */
-  removeLeftOver(id: string): Promise<readonly string[]>;
+  removeLeftOver(id: string): Promise<Purged>;
   /** Enlarges a disk and returns its new record. Throws MIGRATION_BUSY, USAGE, VBD_DEVICE_SMALL, VBD_RESIZED. */
   resize(query: string, request: Resize): Promise<VbdRecord>;
   /**

@@ -33,9 +33,9 @@ export async function leftOver(deps: Deps, query?: string): Promise<LeftOver[]> 
 }
 
 export async function removeLeftOver(deps: Deps, query: string): Promise<Api["remove-left-over"]["result"]> {
-  const files = await leftOver(deps, query);
-  const [first] = files;
+  const [first] = await leftOver(deps, query);
   if (first === undefined) return { removed: [], left: [] };
-  const left = await deps.data().domains.removeLeftOver(first.domain);
-  return { removed: files.filter(({ path }) => !left.includes(path)), left };
+  const { removed, left } = await deps.data().domains.removeLeftOver(first.domain);
+  const rows = removed.map((file) => ({ ...file, name: first.name }));
+  return { removed: withHostNames(rows, (host) => hostNameOf(deps, host)), left };
 }

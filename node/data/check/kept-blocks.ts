@@ -15,9 +15,9 @@ import { syncDirectoryOf } from "../../../storage/files/byte-file.ts";
 import { crc32, decodeSums, encodeSums, SUM_UNKNOWN, sumOf } from "../../../storage/sums/block-sum.ts";
 import type { HostPaths } from "../../config/host-paths.ts";
 import type { Finding } from "../../contract/schemas/checks.ts";
-import type { LeftOver } from "../../ipc/data-side.ts";
 import { replaceFile } from "../../system/replace-file.ts";
 import type { DataDeps } from "../deps.ts";
+import type { LeftOverItem } from "../domains/copies/left-over-items.ts";
 import type { ReceptionRoom } from "../transfer/reception-room.ts";
 import { addFinding } from "./findings.ts";
 import { CONTENTS_MAX, DOUBTS_MAX, type Doubt } from "./requests.ts";
@@ -135,26 +135,25 @@ export function readKept(paths: HostPaths, domain: string, name: string): Promis
 }
 
 /** Lists the replaced bytes on this host, for `sojourn purge`. */
-export async function replacedBlocks(deps: PurgingDeps): Promise<LeftOver[]> {
+export async function replacedBlocks(deps: PurgingDeps): Promise<LeftOverItem[]> {
   const { paths } = deps;
-  const found: LeftOver[] = [];
+  const found: LeftOverItem[] = [];
   for (const domain of await domainsWithKeptBlocks(paths)) {
     const path = folderOf(paths, domain);
     const names = await unneededNames(deps, domain);
     const bytes =
       names.reduce((sum, name) => sum + (keptFileOf(name)?.blocks.length ?? 0), 0) * BLOCK_SIZE_BYTES;
-    if (bytes > 0)
-      found.push({ domain, path, bytes, generation: 0, reason: "blocks that a check has replaced" });
+    const files =
+      bytes === 0 ? [] : [{ path, bytes, generation: 0, reason: "blocks that a check has replaced" }];
+    const remove = async (): Promise<[]> => {
+      for (const name of names) await rm(join(path, name), { force: true });
+      // Ignore the error: the folder has conflicts.
+      await rmdir(path).catch(() => undefined);
+      return [];
+    };
+    found.push({ kind: "replaced-blocks", domain, files, remove });
   }
   return found;
-}
-
-/** Deletes what `replacedBlocks` lists of the VM. */
-export async function removeKeptBlocks(deps: PurgingDeps, domain: string): Promise<void> {
-  const folder = folderOf(deps.paths, domain);
-  for (const name of await unneededNames(deps, domain)) await rm(join(folder, name), { force: true });
-  // Ignore the error: the folder has conflicts, or does not exist.
-  await rmdir(folder).catch(() => undefined);
 }
 
 /** The blocks of an open conflict are needed as long as this host knows the VM. */

@@ -15,10 +15,10 @@ import { pointsText } from "../../contract/replication-notes.ts";
 import { NodeError } from "../../errors/errors.ts";
 import { refusalOf } from "../../errors/peer-words.ts";
 import type { ControlSide } from "../../ipc/control-side.ts";
-import type { LeftOver } from "../../ipc/data-side.ts";
 import type { HeldPoint, HeldPoints } from "../../ipc/held-points.ts";
 import type { Channel, Network } from "../../transport/network.ts";
 import { forgetForeignPaths } from "../domains/copies/foreign-paths.ts";
+import type { LeftOverItem } from "../domains/copies/left-over-items.ts";
 import { awaitDisks, hangingDiskOf } from "../domains/disks/answering-disks.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
 import type { Job, Jobs } from "../domains/jobs.ts";
@@ -27,7 +27,13 @@ import { HAS_ZSTD } from "../transfer/packing/zstd.ts";
 import { exactPoint, namedPoint, type WholeState } from "./copy-state.ts";
 import { foreignWriteOf } from "./foreign-writes.ts";
 import { KeptPoints } from "./kept-points.ts";
-import { discardReplica, type LeftOverDeps, leftOverPoints, unwantedOf } from "./left-over-points.ts";
+import {
+  discardReplica,
+  type LeftOverDeps,
+  leftOverPoints,
+  type Unwanted,
+  unwantedOf,
+} from "./left-over-points.ts";
 import { pointCodec, say, senderMessages } from "./point-link.ts";
 import type { PinnedPoint, PinRequest } from "./point-pins.ts";
 import { PointReception, type ReceptionDeps, takeSchedules } from "./point-reception.ts";
@@ -237,17 +243,25 @@ export class IncomingPoints {
   }
 
   /** Lists the points that `sojourn purge` may delete: see `left-over-points.ts`, and those that were set aside. */
-  async leftOver(): Promise<LeftOver[]> {
-    const found: LeftOver[] = [];
-    for (const { domain } of await this.#deps.metadata.points.list())
-      found.push(...(await leftOverPoints(this.#deps, domain)));
+  async leftOver(): Promise<LeftOverItem[]> {
+    const found: LeftOverItem[] = [];
+    for (const { domain } of await this.#deps.metadata.points.list()) {
+      const unwanted = await unwantedOf(this.#deps, domain);
+      const files = await leftOverPoints(this.#deps, domain, unwanted);
+      const remove = async (): Promise<string[]> => [
+        ...(await this.#removeUnwanted(domain, unwanted)),
+        ...files.flatMap(({ path, stays }) => (stays ? [path] : [])),
+      ];
+      found.push({ kind: "points", domain, files, remove });
+    }
     return [...found, ...(await this.#aside.leftOver())];
   }
 
-  /** Deletes what `leftOver` lists of the VM. Returns the files that it leaves, because Sojourn did not create them. */
-  async removeLeftOver(domain: string): Promise<string[]> {
-    await this.#aside.remove(domain);
-    const { isGivenUp, damaged, whole, cutShort } = await unwantedOf(this.#deps, domain);
+  /** Returns the files that it leaves. */
+  async #removeUnwanted(
+    domain: string,
+    { isGivenUp, damaged, whole, cutShort }: Unwanted,
+  ): Promise<string[]> {
     if (whole !== undefined) {
       const left = await this.#jobs.run({ id: domain }, "rollback", async () => {
         // Check again: a recovery point may have become complete meanwhile.

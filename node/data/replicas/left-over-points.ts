@@ -45,10 +45,13 @@ export async function unwantedOf(
   const stored = await metadata.keptPoints.get(domain);
   const isCurrent = held !== undefined && stored !== undefined && isSameState(stored.newest, held.newest);
   const damaged = isCurrent ? damagedAmong(stored.older, findingsOf?.(domain) ?? []) : [];
-  const isGivenUp = (state: HeldState): boolean =>
-    state.ownEndUntilMs !== undefined ||
-    !wanted.includes(state.atMs) ||
-    damaged.some((each) => isSameState(each, state));
+  const isUnwanted = (state: HeldState): boolean =>
+    !wanted.includes(state.atMs) || damaged.some((each) => isSameState(each, state));
+  const givenUp = (held === undefined ? [] : [held.newest, ...held.older]).filter(
+    (state) => state.ownEndUntilMs !== undefined || (state !== held?.newest && isUnwanted(state)),
+  );
+  // Name the states, so that a point which arrives before the deletion is not among them.
+  const isGivenUp = (state: HeldState): boolean => givenUp.some((each) => isSameState(each, state));
   const older = { held, isScheduled, isGivenUp, damaged };
   // After a repair or a new key, the replica may be the VM's only disks, and waits for `recover --adopt`.
   if ((await metadata.domains.get(domain))?.owner === NOBODY) return { ...older, isGivenUp: () => false };
@@ -68,9 +71,12 @@ function damagedAmong(older: readonly OlderState[], findings: readonly Finding[]
   return older.filter((state, index) => about(state).length > 0 || (firstLost >= 0 && index > firstLost));
 }
 
-export async function leftOverPoints(deps: LeftOverDeps, domain: string): Promise<LeftOver[]> {
+export async function leftOverPoints(
+  deps: LeftOverDeps,
+  domain: string,
+  { held, isScheduled, isGivenUp, damaged, whole, cutShort }: Unwanted,
+): Promise<Omit<LeftOver, "domain">[]> {
   const { paths } = deps;
-  const { held, isScheduled, isGivenUp, damaged, whole, cutShort } = await unwantedOf(deps, domain);
   const found: Omit<LeftOver, "domain" | "bytes">[] = [];
   for (const state of held?.older.filter(isGivenUp) ?? []) {
     if (damaged.some((each) => isSameState(each, state))) continue;
@@ -92,6 +98,11 @@ export async function leftOverPoints(deps: LeftOverDeps, domain: string): Promis
       found.push({ path: paths.undoLog(domain, name, cutShort!), generation: 0, reason });
     }
   }
+  // The older points need the files of a last state, which then only stops being kept.
+  if (held !== undefined && whole === undefined && isGivenUp(held.newest)) {
+    const facts = { generation: generationOf(held.newest), reason: reasonOf(held.newest, isScheduled) };
+    for (const { path } of await filesOf(deps, domain)) found.push({ path, ...facts, stays: true });
+  }
   // List a damaged point even if its log is missing: only a purge ends the reports about it.
   const ofDamaged = damaged.flatMap((state) =>
     state.logs.map(({ vbd }) => ({
@@ -101,7 +112,6 @@ export async function leftOverPoints(deps: LeftOverDeps, domain: string): Promis
     })),
   );
   return [...found.filter(({ path }) => existsSync(path)), ...ofDamaged].map((file) => ({
-    domain,
     ...file,
     bytes: existsSync(file.path) ? occupiedBytes(file.path) : 0,
   }));

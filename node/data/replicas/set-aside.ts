@@ -33,12 +33,12 @@ import { PAGE_SUMS } from "../../../storage/sums/sum-page.ts";
 import { SumSeal } from "../../../storage/sums/sum-seal.ts";
 import { KeyedLock } from "../../../storage/turns.ts";
 import { NodeError } from "../../errors/errors.ts";
-import type { LeftOver } from "../../ipc/data-side.ts";
 import { checkedJson, parseCheckedJson } from "../../system/checked-json.ts";
 import { replaceFile } from "../../system/replace-file.ts";
 import { formatSize } from "../../system/sizes.ts";
 import type { CopyFile } from "../attachment/copy-attachment.ts";
 import { type CopyOptions, copyToFile } from "../attachment/copy-file.ts";
+import type { LeftOverItem } from "../domains/copies/left-over-items.ts";
 import {
   MANIFEST,
   removeSetAside,
@@ -262,8 +262,8 @@ export class SetAsidePoints {
   }
 
   /** Lists the folders of all VMs, for `sojourn purge`. */
-  async leftOver(): Promise<LeftOver[]> {
-    const found: LeftOver[] = [];
+  async leftOver(): Promise<LeftOverItem[]> {
+    const found: LeftOverItem[] = [];
     for (const domain of await this.#domains()) {
       for (const { folder, held, untilMs } of await this.shelves(domain)) {
         const { point, generation } = held.newest;
@@ -271,25 +271,24 @@ export class SetAsidePoints {
         const points = names.length === 1 ? `point ${names[0]}` : `points ${names.at(-1)} to ${names[0]}`;
         const isReplaceable = statesOf(held).every(({ ownEndUntilMs }) => ownEndUntilMs === undefined);
         const sooner = isReplaceable ? " or until enough newer points are set aside here" : "";
-        found.push({
-          domain,
+        const file = {
           path: folder,
           bytes: await bytesOfFolder(folder),
           generation: point?.generation ?? generation,
           reason: `${points}, set aside and kept until ${new Date(untilMs).toISOString().slice(0, 10)}${sooner}`,
-        });
+        };
+        found.push({ kind: "set-aside", domain, files: [file], remove: () => this.#remove(domain, folder) });
       }
     }
     return found;
   }
 
-  /** Deletes all of the VM's folders, and ends their readers. */
-  remove(domain: string): Promise<void> {
+  /** Deletes the folder, and ends its readers. Returns it, because the gate may keep it. */
+  #remove(domain: string, folder: string): Promise<string[]> {
     return this.#lock.run(domain, async () => {
-      for (const { folder } of await this.shelves(domain)) {
-        for (const pin of this.#pinsOf(folder)) await pin.end("the point was purged");
-        await removeSetAside(this.#deps.domains.vbds.gate, domain, folder);
-      }
+      for (const pin of this.#pinsOf(folder)) await pin.end("the point was purged");
+      await removeSetAside(this.#deps.domains.vbds.gate, domain, folder);
+      return [folder];
     });
   }
 

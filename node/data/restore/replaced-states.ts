@@ -18,16 +18,15 @@ import { syncDirectoryOf } from "../../../storage/files/byte-file.ts";
 import type { Reserve } from "../../../storage/files/free-space.ts";
 import { isPresent } from "../../../storage/files/missing.ts";
 import { occupiedBytes, sizeOfPath } from "../../../storage/files/path-size.ts";
-import type { Metadata } from "../../../storage/metadata/metadata.ts";
 import type { DomainRecord, VbdRecord } from "../../../storage/metadata/records.ts";
 import { sumsOf } from "../../../storage/sums/block-sum.ts";
 import { SumFile } from "../../../storage/sums/sum-file.ts";
 import type { HostPaths } from "../../config/host-paths.ts";
-import type { LeftOver } from "../../ipc/data-side.ts";
 import { copyToFile } from "../attachment/copy-file.ts";
 import { type BackupList, type FileSums, readList, stampOf, writeList } from "../backup/backup-list.ts";
 import { sumFilesOf } from "../backup/folder-files.ts";
 import type { TakeSpace } from "../backup/image-blocks.ts";
+import type { LeftOverItem } from "../domains/copies/left-over-items.ts";
 import type { PurgeDeps } from "../domains/copies/purge.ts";
 import type { Gate } from "../domains/disks/gate/gate.ts";
 import { withFormats } from "../domains/disks/qcow2-vbds.ts";
@@ -155,13 +154,10 @@ async function linkLayer(layer: string, to: string): Promise<void> {
 export async function replacedStates({
   paths,
   metadata,
+  domains,
   self,
-}: {
-  paths: HostPaths;
-  metadata: Pick<Metadata, "domains">;
-  self: string;
-}): Promise<LeftOver[]> {
-  const found: LeftOver[] = [];
+}: PurgeDeps & { self: string }): Promise<LeftOverItem[]> {
+  const found: LeftOverItem[] = [];
   for (const domain of namesIn(topOf(paths))) {
     const record = await metadata.domains.get(domain);
     for (const path of replacedFolders(paths, domain)) {
@@ -180,23 +176,15 @@ export async function replacedStates({
         record === undefined || record.owner === self
           ? `${toType`sojourn restore ${called} --from ${path}`} brings it back`
           : `${toType`sojourn restore ${called} --from ${path} --as NAME`} makes a new VM of it`;
-      found.push({
-        domain,
-        path,
-        bytes,
-        generation,
-        reason: `a restore replaced it at ${takenAt}; ${undo}`,
-      });
+      const files = [{ path, bytes, generation, reason: `a restore replaced it at ${takenAt}; ${undo}` }];
+      const remove = async (): Promise<string[]> => {
+        await removeReplaced(domains.vbds.gate, domain, path);
+        return [path];
+      };
+      found.push({ kind: "replaced-state", domain, files, remove });
     }
   }
   return found;
-}
-
-/** Deletes the VM's replaced states. Returns those that stay, because they are in use. The caller holds the VM's lock. */
-export async function removeReplacedStates({ paths, domains }: PurgeDeps, domain: string): Promise<string[]> {
-  for (const folder of replacedFolders(paths, domain))
-    await removeReplaced(domains.vbds.gate, domain, folder);
-  return replacedFolders(paths, domain);
 }
 
 /** Keeps the whole state if a user has given one of its images to a VM. */

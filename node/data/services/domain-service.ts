@@ -1,4 +1,3 @@
-import { existsSync } from "node:fs";
 import type { Metadata } from "../../../storage/metadata/metadata.ts";
 import type { DomainRecord, VbdRecord } from "../../../storage/metadata/records.ts";
 import { untilAborted } from "../../../storage/turns.ts";
@@ -6,19 +5,27 @@ import type { CreateParams, SetParams, VerifyReport } from "../../contract/api.t
 import { NodeError } from "../../errors/errors.ts";
 import type { CpuOffer, Hypervisor } from "../../hypervisors/hypervisor.ts";
 import { isMachineOpen, machinesOf, withMachine } from "../../hypervisors/qemu/new-machine.ts";
-import type { ChangedDomain, DomainSide, LeftOver, ReleasedHere, Resize } from "../../ipc/data-side.ts";
-import { removeKeptBlocks, replacedBlocks } from "../check/kept-blocks.ts";
+import type {
+  ChangedDomain,
+  DomainSide,
+  LeftOver,
+  Purged,
+  ReleasedHere,
+  Resize,
+} from "../../ipc/data-side.ts";
+import { replacedBlocks } from "../check/kept-blocks.ts";
 import { changeDomain } from "../domains/changes/change-domain.ts";
 import { releaseDomain } from "../domains/changes/release.ts";
 import { resizeVbd } from "../domains/changes/resize-vbd.ts";
-import { leftOverOf, removeLeftOver } from "../domains/copies/left-over.ts";
+import { leftOverOf } from "../domains/copies/left-over.ts";
+import { filesIn, type LeftOverItem, removeItems } from "../domains/copies/left-over-items.ts";
 import type { PurgeDeps } from "../domains/copies/purge.ts";
 import { hasGuestEnded } from "../domains/guests/guest-end.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
 import type { Migrations } from "../migration/migrations.ts";
 import type { IncomingPoints } from "../replicas/incoming-points.ts";
 import type { Replication } from "../replication/replication.ts";
-import { removeReplacedStates, replacedStates } from "../restore/replaced-states.ts";
+import { replacedStates } from "../restore/replaced-states.ts";
 
 export type DomainServiceDeps = PurgeDeps & {
   self: string;
@@ -127,30 +134,28 @@ export class DomainService implements DomainSide {
   }
 
   async leftOver(): Promise<readonly LeftOver[]> {
-    const { points } = this.#deps;
+    return filesIn(await this.#leftOverItems());
+  }
+
+  /** Deletes the files of the VM that `leftOver` lists now. Throws MIGRATION_BUSY. */
+  async removeLeftOver(id: string): Promise<Purged> {
+    const { domains, metadata } = this.#deps;
+    return domains.jobs.run((await metadata.domains.get(id)) ?? { id }, "upkeep", async () =>
+      removeItems(await this.#leftOverItems(), id),
+    );
+  }
+
+  async #leftOverItems(): Promise<LeftOverItem[]> {
+    const { domains, points } = this.#deps;
+    const copies = await leftOverOf(this.#deps);
+    const givenUp = copies.filter(({ kind }) => kind === "unknown-vm").map(({ domain }) => domain);
     return [
-      ...(await leftOverOf(this.#deps)),
+      ...copies.map((item) => ({ ...item, remove: () => domains.locks.files.run(item.domain, item.remove) })),
       ...(await points.leftOver()),
-      ...(await this.#deps.domains.layers.leftOver()),
+      ...(await domains.layers.leftOver(givenUp)),
       ...(await replacedStates(this.#deps)),
       ...(await replacedBlocks(this.#deps)),
     ];
-  }
-
-  /**
-   * Deletes files of the VM that this host keeps but does not use, and returns those that it did not delete, because
-   * Sojourn did not create them. Throws MIGRATION_BUSY.
-   */
-  async removeLeftOver(id: string): Promise<readonly string[]> {
-    const { domains, metadata } = this.#deps;
-    return domains.jobs.run((await metadata.domains.get(id)) ?? { id }, "upkeep", async () => {
-      const states = await removeReplacedStates(this.#deps, id);
-      await removeKeptBlocks(this.#deps, id);
-      const left = await this.#deps.points.removeLeftOver(id);
-      const files = await domains.locks.files.run(id, () => removeLeftOver(this.#deps, id));
-      await domains.layers.removeLeftOver(id);
-      return [...states, ...left, ...files.filter((path) => existsSync(path))];
-    });
   }
 
   /** Enlarges a disk and returns its new record. Throws MIGRATION_BUSY, USAGE, VBD_DEVICE_SMALL, VBD_RESIZED. */

@@ -15,9 +15,9 @@ type FoundDisk = AsideDisk & { name: string; isOwn: boolean };
 const ASIDE_SUFFIX = /\.aside-(\d+)-\d+$/;
 
 /** Leaves out the files and devices that are gone, or are a disk of a VM again. */
-export async function asideDisks(deps: PurgeDeps, id?: string): Promise<FoundDisk[]> {
+export async function asideDisks(deps: PurgeDeps): Promise<FoundDisk[]> {
   const { history, vbds } = deps.metadata;
-  const disks = (await history.asideDisks(id)).filter(({ path }) => {
+  const disks = (await history.asideDisks()).filter(({ path }) => {
     const info = statSync(path, { throwIfNoEntry: false });
     // A file that was missing at the takeover was not renamed, so an unrelated file may have its path now.
     return info !== undefined && (info.isBlockDevice() || ASIDE_SUFFIX.test(path));
@@ -37,14 +37,10 @@ export async function asideDisks(deps: PurgeDeps, id?: string): Promise<FoundDis
     });
 }
 
-/** Deletes the disks. Returns the paths that it keeps: disks in use, and the user's own, which are only forgotten. */
-export async function removeAsideDisks(deps: PurgeDeps, id: string): Promise<string[]> {
-  const left: string[] = [];
-  for (const disk of await asideDisks(deps, id)) {
-    // To rescue its data, a user may have mounted the disk, or given it to a libvirt VM.
-    const isDeleted = await deps.domains.vbds.gate.remove(disk, { isLeftOver: true });
-    if (!isDeleted) left.push(disk.path);
-    if (isDeleted || !disk.isOwn) await deps.metadata.history.forgetAsideDisk(disk);
-  }
-  return left;
+/** Returns false if the disk stays: it is in use, or the user's own, which is only forgotten. */
+export async function removeAsideDisk(deps: PurgeDeps, disk: FoundDisk): Promise<boolean> {
+  // To rescue its data, a user may have mounted the disk, or given it to a libvirt VM.
+  const isDeleted = await deps.domains.vbds.gate.remove(disk, { isLeftOver: true });
+  if (isDeleted || !disk.isOwn) await deps.metadata.history.forgetAsideDisk(disk);
+  return isDeleted;
 }

@@ -1,5 +1,5 @@
 /**
- * Lists and deletes files of VMs that this host keeps but does not use: old copies kept because a source did not prove
+ * Lists files of VMs that this host keeps but does not use: old copies kept because a source did not prove
  * its ownership, files of an aborted first migration, disks removed from their VM, a fenced VM's disks, and kept
  * memory. While a VM migrates to this host, none of its files is listed or deleted: the migration may use them.
  */
@@ -10,9 +10,9 @@ import { dirname } from "node:path";
 import { occupiedBytes } from "../../../../storage/files/path-size.ts";
 import { migrationsWhere } from "../../../../storage/metadata/journal-queries.ts";
 import type { Metadata } from "../../../../storage/metadata/metadata.ts";
-import type { DomainRecord, KeptCopy, VbdRecord } from "../../../../storage/metadata/records.ts";
-import type { LeftOver } from "../../../ipc/data-side.ts";
-import { asideDisks, removeAsideDisks } from "./aside-disks.ts";
+import type { KeptCopy, VbdRecord } from "../../../../storage/metadata/records.ts";
+import { asideDisks, removeAsideDisk } from "./aside-disks.ts";
+import type { LeftOverItem } from "./left-over-items.ts";
 import { type PurgeDeps, removeDomain } from "./purge.ts";
 
 type LeftOverDeps = PurgeDeps & { self: string };
@@ -25,95 +25,120 @@ function isOwnCopy(deps: PurgeDeps, { domain, name }: VbdRecord, { path, before 
   return isRecorded && deps.domains.vbds.gate.isOwn({ domain, name, path });
 }
 
-export async function leftOverOf(deps: LeftOverDeps): Promise<LeftOver[]> {
+type File = { path: string; isOwn: boolean; generation?: number; reason: string };
+
+/** An item with one file. `remove` returns whether the file is gone. */
+function itemOf(
+  kind: LeftOverItem["kind"],
+  domain: string,
+  { isOwn, generation = 0, ...file }: File,
+  remove: () => Promise<boolean>,
+): LeftOverItem {
+  const { path } = file;
+  const files = existsSync(path)
+    ? [{ ...file, generation, bytes: occupiedBytes(path), ...(!isOwn && { stays: true as const }) }]
+    : [];
+  return { kind, domain, files, remove: async () => ((await remove()) ? [] : [path]) };
+}
+
+/** The caller holds `locks.files` while it removes an item. */
+export async function leftOverOf(deps: LeftOverDeps): Promise<LeftOverItem[]> {
   const { metadata, self } = deps;
-  const arriving = await arrivingDomains(metadata);
-  const found: (Omit<LeftOver, "bytes"> & { isOwn: boolean })[] = [];
-  for (const vbd of await metadata.vbds.list()) {
-    const { domain, name, path, kept = [] } = vbd;
-    if (arriving.has(domain)) continue;
-    const isOwn = deps.domains.vbds.gate.isOwn(vbd);
-    for (const copy of kept) {
-      const { path: former, generation, reason } = copy;
-      found.push({
-        domain,
-        path: former,
-        isOwn: isOwnCopy(deps, vbd, copy),
-        generation,
-        reason: `kept, because the host that sent the VM here did not prove that it owned it: ${reason}`,
-      });
-    }
-    const record = await metadata.domains.get(domain);
-    if (record !== undefined) {
-      if (!record.vbds.some((each) => each.name === name))
-        found.push({ domain, path, isOwn, generation: 0, reason: `${record.name} has no disk ${name}` });
-      continue;
-    }
-    const { reason = "a migration to this host was cut short" } =
-      (await metadata.replicas.get(domain, self)) ?? {};
-    found.push({ domain, path, isOwn, generation: 0, reason });
-  }
-  for (const { domain, path, isOwn, generation, isIncomplete } of await asideDisks(deps)) {
+  const items: LeftOverItem[] = [];
+  for (const vbd of await metadata.vbds.list())
+    items.push(...keptCopies(deps, vbd), ...(await unusedDisk(deps, vbd)));
+  for (const disk of await asideDisks(deps)) {
+    const { domain, path, isOwn, generation, isIncomplete } = disk;
     const why = isIncomplete
       ? "the VM was given up in post-copy; it may lack blocks, and"
       : "another host took the VM over; it";
     const reason = `set aside when ${why} may have writes that the VM lacks`;
-    if (!arriving.has(domain)) found.push({ domain, path, isOwn, generation, reason });
+    items.push(
+      itemOf("aside-disk", domain, { path, isOwn, generation, reason }, () => removeAsideDisk(deps, disk)),
+    );
+    if ((await metadata.domains.get(domain)) === undefined)
+      items.push({ kind: "unknown-vm", domain, files: [], remove: () => removeUnknown(deps, domain) });
   }
-  for (const { id: domain, owner } of await metadata.domains.list()) {
+  for (const { id, owner } of await metadata.domains.list()) {
+    const path = deps.paths.keptMemory(id);
     const reason = "its memory when it left this host, which shortens a migration back";
-    if (owner !== self && !arriving.has(domain))
-      found.push({ domain, path: deps.paths.keptMemory(domain), isOwn: true, generation: 0, reason });
+    const remove = (): Promise<boolean> => rm(path, { force: true }).then(() => true);
+    if (owner !== self) items.push(itemOf("kept-memory", id, { path, isOwn: true, reason }, remove));
   }
-  return found
-    .filter(({ path }) => existsSync(path))
-    .map(({ isOwn, ...each }) => ({
-      ...each,
-      bytes: occupiedBytes(each.path),
-      ...(!isOwn && { stays: true }),
-    }));
+  const arriving = await arrivingDomains(metadata);
+  return items.filter(({ domain }) => !arriving.has(domain)).map((item) => unlessArriving(metadata, item));
 }
 
-/**
- * Deletes what `leftOverOf` lists of the VM, except for files and devices that Sojourn did not create, or that the
- * gate keeps. Returns the paths of those. The caller holds the VM's lock and `filesOf`.
- */
-export async function removeLeftOver(deps: LeftOverDeps, domain: string): Promise<string[]> {
+/** A migration may have begun since the item was listed. */
+function unlessArriving(metadata: Metadata, item: LeftOverItem): LeftOverItem {
+  const remove = async (): Promise<readonly string[]> => {
+    const isArriving = (await arrivingDomains(metadata)).has(item.domain);
+    return isArriving ? item.files.map(({ path }) => path) : item.remove();
+  };
+  return { ...item, remove };
+}
+
+function keptCopies(deps: LeftOverDeps, vbd: VbdRecord): LeftOverItem[] {
   const { metadata } = deps;
-  if ((await arrivingDomains(metadata)).has(domain)) return [];
-  await rm(deps.paths.keptMemory(domain), { force: true });
-  const left = await removeAsideDisks(deps, domain);
-  for (const { kept = [], ...vbd } of await metadata.vbds.list(domain)) {
-    for (const copy of kept) {
-      const { path, before: { identity } = {} } = copy;
-      const file = { domain, name: vbd.name, path, ...(identity && { identity }) };
-      const options = { isLeftOver: true, isOwn: isOwnCopy(deps, vbd, copy) };
-      if (!(await deps.domains.vbds.gate.remove(file, options))) left.push(path);
-    }
-    if (kept.length > 0) await metadata.journal.commit({ vbds: [vbd satisfies VbdRecord] });
-  }
-  const record = await metadata.domains.get(domain);
-  if (record !== undefined) return [...left, ...(await removeFormerVbds(deps, record))];
-  return [...new Set([...left, ...(await removeDomain(deps, domain))])];
+  const { domain, name } = vbd;
+  return (vbd.kept ?? []).map((copy) => {
+    const { path, generation, before: { identity } = {} } = copy;
+    const isOwn = isOwnCopy(deps, vbd, copy);
+    const reason = `kept, because the host that sent the VM here did not prove that it owned it: ${copy.reason}`;
+    return itemOf("kept-copy", domain, { path, isOwn, generation, reason }, async () => {
+      const file = { domain, name, path, ...(identity && { identity }) };
+      const isDeleted = await deps.domains.vbds.gate.remove(file, { isLeftOver: true, isOwn });
+      const { kept: all = [], ...record } = (await metadata.vbds.get(domain, name))!;
+      const kept = all.filter((each) => each.path !== path);
+      await metadata.journal.commit({ vbds: [{ ...record, ...(kept.length > 0 && { kept }) }] });
+      return isDeleted;
+    });
+  });
 }
 
-/** Deletes this host's old copies of disks that the VM no longer has. */
-async function removeFormerVbds(deps: LeftOverDeps, record: DomainRecord): Promise<string[]> {
-  const { metadata, paths } = deps;
-  const { id, vbds } = record;
-  const left: string[] = [];
-  const copies = await metadata.vbds.list(id);
-  const present = copies.filter(({ name }) => vbds.some((vbd) => vbd.name === name));
-  for (const copy of copies.filter((each) => !present.includes(each))) {
-    const { name, path } = copy;
-    // If the user has deleted the file, a present disk may have got its path since.
-    const isUnused = present.every((disk) => disk.path !== path);
-    if (isUnused && !(await deps.domains.vbds.gate.remove(copy, { isLeftOver: true }))) left.push(path);
-    for (const log of [paths.dirtyLog(id, name), paths.presenceLog(id, name), paths.sums(id, name)])
-      await rm(log, { force: true });
-    await metadata.vbds.remove(id, name, { sync: true });
+/** Returns the disk's own file, if the VM no longer has the disk, or has never arrived. */
+async function unusedDisk(deps: LeftOverDeps, vbd: VbdRecord): Promise<LeftOverItem[]> {
+  const { metadata, self } = deps;
+  const { domain, name, path } = vbd;
+  const isOwn = deps.domains.vbds.gate.isOwn(vbd);
+  const record = await metadata.domains.get(domain);
+  if (record?.vbds.some((each) => each.name === name)) return [];
+  if (record !== undefined) {
+    const reason = `${record.name} has no disk ${name}`;
+    return [itemOf("former-disk", domain, { path, isOwn, reason }, () => removeFormerVbd(deps, vbd))];
   }
-  return left;
+  const { reason = "a migration to this host was cut short" } =
+    (await metadata.replicas.get(domain, self)) ?? {};
+  return [
+    {
+      ...itemOf("unknown-vm", domain, { path, isOwn, reason }, async () => false),
+      remove: () => removeUnknown(deps, domain),
+    },
+  ];
+}
+
+/** Deletes all disks, records and the folder of a VM that has no record here. */
+async function removeUnknown(deps: LeftOverDeps, domain: string): Promise<string[]> {
+  const isKnown = (await deps.metadata.domains.get(domain)) !== undefined;
+  return isKnown
+    ? (await deps.metadata.vbds.list(domain)).map(({ path }) => path)
+    : removeDomain(deps, domain);
+}
+
+/** Deletes this host's old copy of a disk, unless the VM has that disk again. */
+async function removeFormerVbd(deps: LeftOverDeps, copy: VbdRecord): Promise<boolean> {
+  const { metadata, paths } = deps;
+  const { domain: id, name, path } = copy;
+  const { vbds = [] } = (await metadata.domains.get(id)) ?? {};
+  const present = (await metadata.vbds.list(id)).filter((each) => vbds.some((vbd) => vbd.name === each.name));
+  if (present.some((disk) => disk.name === name)) return false;
+  // If the user has deleted the file, a present disk may have got its path since.
+  const isUnused = present.every((disk) => disk.path !== path);
+  const isGone = !isUnused || (await deps.domains.vbds.gate.remove(copy, { isLeftOver: true }));
+  for (const log of [paths.dirtyLog(id, name), paths.presenceLog(id, name), paths.sums(id, name)])
+    await rm(log, { force: true });
+  await metadata.vbds.remove(id, name, { sync: true });
+  return isGone;
 }
 
 /** The VMs that are migrating to this host. */

@@ -29,11 +29,11 @@ import type { VbdRecord } from "../../../../storage/metadata/records.ts";
 import { NodeError } from "../../../errors/errors.ts";
 import { backingOf, type LowerFile, readChain } from "../../../hypervisors/backing-chain.ts";
 import type { Hypervisor } from "../../../hypervisors/hypervisor.ts";
-import type { LeftOver } from "../../../ipc/data-side.ts";
 import type { DataDeps } from "../../deps.ts";
 import type { ReceptionRoom } from "../../transfer/reception-room.ts";
 import { newFileOf } from "../copies/arriving-places.ts";
 import { isVbdName } from "../copies/copies.ts";
+import type { LeftOverItem } from "../copies/left-over-items.ts";
 import { LayerGate } from "../disks/gate/layer-gate.ts";
 import { identified } from "../disks/vbd-identity.ts";
 import { hasWholeSectors } from "../disks/vbd-size.ts";
@@ -351,21 +351,35 @@ export class HostLayers {
     await this.#drop(id, Object.keys(this.#notes.now.claims[id] ?? {}));
   }
 
-  /** Lists the layers of VMs that have never arrived, and CDs and kernels that a VM of this host no longer has. */
-  async leftOver(): Promise<LeftOver[]> {
-    const found = new Map<string, LeftOver>();
+  /**
+   * Lists the layers of VMs that have never arrived, and CDs and kernels that a VM of this host no longer has. `givenUp`:
+   * the VMs whose disk files are left over.
+   */
+  async leftOver(givenUp: readonly string[] = []): Promise<LeftOverItem[]> {
+    const found: LeftOverItem[] = [];
     for (const domain of Object.keys(this.#notes.now.claims)) {
-      const { paths, reason } = await this.#spareClaims(domain);
-      const files = (await this.#unused(domain, paths)).flatMap((path) => [path, partOf(path)]);
-      for (const path of files.filter((file) => existsSync(file)))
-        found.set(path, { domain, path, bytes: lstatSync(path).blocks * 512, generation: 0, reason });
+      const { paths, reason } = await this.#spareClaims(domain, givenUp.includes(domain));
+      const present = (await this.#unused(domain, paths))
+        .flatMap((path) => [path, partOf(path)])
+        .filter(existsSync);
+      const files = present.map((path) => ({
+        path,
+        bytes: lstatSync(path).blocks * 512,
+        generation: 0,
+        reason,
+      }));
+      const remove = async (): Promise<string[]> => {
+        // The VM may have begun to arrive since.
+        const { paths: spare } = await this.#spareClaims(domain, false);
+        await this.#drop(
+          domain,
+          paths.filter((path) => spare.includes(path)),
+        );
+        return present;
+      };
+      found.push({ kind: "layers", domain, files, remove });
     }
-    return [...found.values()];
-  }
-
-  /** Deletes what `leftOver` lists of the VM. */
-  async removeLeftOver(id: string): Promise<void> {
-    await this.#drop(id, (await this.#spareClaims(id)).paths);
+    return found;
   }
 
   /** True if the VM uses this layer of a CD or kernel. Its manager may have ejected a CD that its settings still name. */
@@ -375,13 +389,14 @@ export class HostLayers {
     return (unused ?? []).length === 0;
   }
 
-  async #spareClaims(id: string): Promise<{ paths: string[]; reason: string }> {
+  async #spareClaims(id: string, isGivenUp: boolean): Promise<{ paths: string[]; reason: string }> {
     const { metadata, self } = this.#deps;
     const claims = Object.entries(this.#notes.now.claims[id] ?? {});
     const record = await metadata.domains.get(id);
     if (record === undefined) {
-      // A VM with disk files here may be arriving. If it is not, its layers are deleted together with those files.
-      const mayArrive = this.#arriving.includes(id) || (await metadata.vbds.list(id)).length > 0;
+      // A VM with disk files here may be arriving. If it is not, its layers go together with those files.
+      const mayArrive =
+        this.#arriving.includes(id) || (!isGivenUp && (await metadata.vbds.list(id)).length > 0);
       const paths = mayArrive ? [] : claims.map(([path]) => path);
       return { paths, reason: "a base image, CD or kernel of a VM that has not arrived on this host" };
     }

@@ -10,6 +10,7 @@ import { CheckLinks } from "../../../../node/data/check/check-links.ts";
 import { Checks } from "../../../../node/data/check/checks.ts";
 import { renewedIdentity } from "../../../../node/data/check/own-writes.ts";
 import type { Answers } from "../../../../node/data/check/requests.ts";
+import { filesIn, removeItems } from "../../../../node/data/domains/copies/left-over-items.ts";
 import { IncomingPoints } from "../../../../node/data/replicas/incoming-points.ts";
 import { Replication } from "../../../../node/data/replication/replication.ts";
 import { systemClock } from "../../../../node/system/clock.ts";
@@ -116,8 +117,8 @@ export class CheckedHosts extends TwoHosts {
   async purgeBeta(): Promise<string[]> {
     const findingsOf = (domain: string) => this.checks.get(this.beta)!.replicaFindings(domain);
     const points = new IncomingPoints({ ...this.beta.parts, findingsOf });
-    const listed = await points.leftOver();
-    await points.removeLeftOver(ID);
+    const listed = filesIn(await points.leftOver());
+    await removeItems(await points.leftOver(), ID);
     return [...new Set(listed.map(({ reason }) => reason))];
   }
 

@@ -19,8 +19,9 @@ import { stampOf, writeList } from "../../../../node/data/backup/backup-list.ts"
 import { checkFolder } from "../../../../node/data/backup/folder-check.ts";
 import { emptyTally, type Result } from "../../../../node/data/check/check-results.ts";
 import { isDue } from "../../../../node/data/check/check-schedule.ts";
-import { removeKeptBlocks, replacedBlocks } from "../../../../node/data/check/kept-blocks.ts";
+import { replacedBlocks } from "../../../../node/data/check/kept-blocks.ts";
 import { fetchMatching } from "../../../../node/data/check/matching-blocks.ts";
+import { filesIn, removeItems } from "../../../../node/data/domains/copies/left-over-items.ts";
 import { replacedFolder } from "../../../../node/data/restore/replaced-states.ts";
 import { BLOCK_SIZE_BYTES as BLOCK } from "../../../../protocol/units.ts";
 import { sumOf } from "../../../../storage/sums/block-sum.ts";
@@ -83,9 +84,9 @@ describe("a check", () => {
     expect(hosts.keptFiles(beta).map((file) => readFileSync(file)[0])).toEqual([9, 1]);
     expect(await hosts.points.held(ID)).toHaveProperty("exact");
     expect(await hosts.checkBeta()).toMatchObject({ verdict: "sound", unknownBytes: 0 });
-    expect(await replacedBlocks(beta)).toMatchObject([{ bytes: 3 * BLOCK }]);
-    await removeKeptBlocks(beta, ID);
-    expect(await replacedBlocks(beta)).toEqual([]);
+    expect(filesIn(await replacedBlocks(beta))).toMatchObject([{ bytes: 3 * BLOCK }]);
+    await removeItems(await replacedBlocks(beta), ID);
+    expect(filesIn(await replacedBlocks(beta))).toEqual([]);
   });
 
   test("never mends with newer bytes; the next point ends the damage", async () => {
@@ -179,7 +180,7 @@ describe("a check", () => {
     expect(problemsOf(await hosts.checkBeta())).toMatchObject([{ isUrgent: true }]);
     await hosts.point();
     expect(byteOf(beta, 3)).toBe(8);
-    await removeKeptBlocks(beta, ID);
+    await removeItems(await replacedBlocks(beta), ID);
     expect((await hosts.checkBeta()).findings).toMatchObject([{ kind: "conflict", ranges: [at(3, 2)] }]);
     await hosts.write(0, 4, 1);
     await hosts.turnOff();

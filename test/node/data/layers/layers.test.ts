@@ -19,6 +19,7 @@ import { join } from "node:path";
 import { afterEach, beforeEach, describe, expect, it } from "vitest";
 import { Reading } from "../../../../node/data/backup/reading.ts";
 import { openLayers } from "../../../../node/data/backup/served-layers.ts";
+import { filesIn, removeItems } from "../../../../node/data/domains/copies/left-over-items.ts";
 import { LayerGate } from "../../../../node/data/domains/disks/gate/layer-gate.ts";
 import { LayerNotes } from "../../../../node/data/domains/layers/layer-notes.ts";
 import { LayerStore } from "../../../../node/data/domains/layers/layer-store.ts";
@@ -228,7 +229,7 @@ describe.skipIf(!isInstalled("qemu-img"))("the state that a restore replaces", (
     const deps = withGate({ paths, metadata, self: "alpha" });
     for (const { from, to } of await prepareReplaced(deps, { plan, record, vbds, reserves: [], atMs: 0 }))
       renameSync(from, to);
-    const [state] = await replacedStates({ paths, metadata, self: "alpha" });
+    const [state] = filesIn(await replacedStates(deps));
     qemuImg("compare", "-f", "qcow2", "-F", "raw", join(state!.path, "root.qcow2"), base);
     expect(state!.bytes).toBeLessThan(MIB);
     await removeReplaced(deps.domains.vbds.gate, record.id, state!.path);
@@ -384,8 +385,8 @@ describe.skipIf(!isInstalled("qemu-img"))("a layer", () => {
   it("is left over if its VM does not follow", async () => {
     const record = await alpha.takeOver(overlay("top.qcow2"));
     await alpha.send(record, "beta");
-    expect(await beta.layers.leftOver()).toMatchObject([{ domain: record.id }]);
-    await beta.layers.removeLeftOver(record.id);
+    expect(filesIn(await beta.layers.leftOver())).toMatchObject([{ domain: record.id }]);
+    await removeItems(await beta.layers.leftOver(), record.id);
     expect(readdirSync(beta.paths.vbds)).toEqual([]);
   });
 });

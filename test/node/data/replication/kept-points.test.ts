@@ -19,6 +19,7 @@ import fs, {
 import { syncBuiltinESMExports } from "node:module";
 import { dirname, join } from "node:path";
 import { afterEach, beforeEach, describe, expect, onTestFinished, test, vi } from "vitest";
+import { filesIn, removeItems } from "../../../../node/data/domains/copies/left-over-items.ts";
 import { setAsideFolders } from "../../../../node/data/domains/copies/undo-files.ts";
 import { identified } from "../../../../node/data/domains/disks/vbd-identity.ts";
 import type { PinnedPoint } from "../../../../node/data/replicas/point-pins.ts";
@@ -101,7 +102,7 @@ test("a copy keeps as many points as the schedule says, and each reads as the di
   hosts.beta.limits.freeBytesMin = FULL;
   await expect(hosts.points.refuseToLose({ id: ID })).rejects.toThrow("beta keeps 2 older points");
   hosts.beta.limits.freeBytesMin = 1;
-  expect(await hosts.points.leftOver()).toEqual([]);
+  expect(filesIn(await hosts.points.leftOver())).toEqual([]);
   await send(1, 1);
   expect(await names()).toEqual(["3.6"]);
   expect(undoFiles()).toEqual([]);
@@ -348,8 +349,8 @@ test("on a full disk, a smaller `keep` frees space without a new point", async (
   // Two logs lead back from the point that was cut short, and two to 3.3.
   expect(undoFiles()).toHaveLength(4);
   await tell({});
-  expect(await hosts.points.leftOver()).toHaveLength(4);
-  await hosts.points.removeLeftOver(ID);
+  expect(filesIn(await hosts.points.leftOver())).toHaveLength(4);
+  await removeItems(await hosts.points.leftOver(), ID);
   expect([await names(), undoFiles()]).toEqual([["3.4"], []]);
   expect(digests(hosts.beta.disks())).toEqual(wholes.get("3.4"));
 });
@@ -372,11 +373,11 @@ test("a smaller `keep` spares the undo logs of a point that is just beginning", 
 
 test("`purge` deletes a first copy that was cut short, once its protection has ended", async () => {
   await cutShort();
-  expect(await hosts.points.leftOver()).toEqual([]);
+  expect(filesIn(await hosts.points.leftOver())).toEqual([]);
   await tell({});
-  const files = (await hosts.points.leftOver()).map(({ path }) => path);
+  const files = filesIn(await hosts.points.leftOver()).map(({ path }) => path);
   expect(files).toEqual(["root", "data"].map((name) => hosts.beta.paths.vbdFile(ID, name)));
-  await hosts.points.removeLeftOver(ID);
+  await removeItems(await hosts.points.leftOver(), ID);
   expect(files.filter(existsSync)).toEqual([]);
 });
 
@@ -417,11 +418,11 @@ test("an own end survives a point that begins to arrive just before its host is 
 
 test("`purge` deletes an own end that is the only point, and the next point makes a new replica", async () => {
   await keepOwnEnd();
-  const files = await hosts.points.leftOver();
+  const files = filesIn(await hosts.points.leftOver());
   expect(files).toMatchObject([{ reason: expect.stringContaining("point 3.1, this host's last state") }, {}]);
-  expect(await hosts.points.removeLeftOver(ID)).toEqual([]);
+  expect((await removeItems(await hosts.points.leftOver(), ID)).left).toEqual([]);
   expect(files.filter(({ path }) => existsSync(path))).toEqual([]);
-  expect([await names(), await hosts.points.leftOver()]).toEqual([[], []]);
+  expect([await names(), filesIn(await hosts.points.leftOver())]).toEqual([[], []]);
   await send(1, 1);
   expect(digests(hosts.beta.disks())).toEqual(wholes.get("3.2"));
 });
@@ -550,12 +551,12 @@ test("older points are set aside for a VM that comes, outlast a restart, and go 
   await hosts.startBeta();
   expect([await names(), undoFiles()]).toEqual([[], []]);
   await expectSetAside(["3.4", "3.3", "3.2"]);
-  expect(await hosts.points.leftOver()).toMatchObject([
+  expect(filesIn(await hosts.points.leftOver())).toMatchObject([
     { reason: expect.stringContaining("points 3.2 to 3.4") },
   ]);
   const ends: string[] = [];
   await hosts.points.pinSetAside(ID, { point: "3.2", onEnd: async (reason) => void ends.push(reason) });
-  await hosts.points.removeLeftOver(ID);
+  await removeItems(await hosts.points.leftOver(), ID);
   expect([ends, await setAsideFolders(hosts.beta.paths, ID)]).toEqual([["the point was purged"], []]);
 });
 
@@ -576,7 +577,7 @@ test("an own end is set aside as plain images, once, however often a migration i
     "root.sums",
   ]);
   await expectSetAside(["3.1"]);
-  expect((await hosts.points.leftOver())[0]?.reason).toMatch(/kept until [\d-]+$/);
+  expect(filesIn(await hosts.points.leftOver())[0]?.reason).toMatch(/kept until [\d-]+$/);
 });
 
 describe.each([
@@ -609,7 +610,7 @@ test("without room for the own end, a point that lacks a disk is refused until `
   const pin = await hosts.points.pin(ID, { point: "3.1", onEnd });
   expect(contentsOf(pin)).toEqual(wholes.get("3.1"));
   await pin.release();
-  await hosts.points.removeLeftOver(ID);
+  await removeItems(await hosts.points.leftOver(), ID);
   await hosts.send();
   expect(await setAsideFolders(hosts.beta.paths, ID)).toEqual([]);
 });
@@ -666,7 +667,7 @@ describe("a replica that is at its own end, and lacks a file,", () => {
   });
 
   test.each([
-    { after: "`purge`", giveUp: () => hosts.points.removeLeftOver(ID) },
+    { after: "`purge`", giveUp: async () => removeItems(await hosts.points.leftOver(), ID) },
     { after: "the loss of its other file", giveUp: () => rmSync(fileOf("root")) },
   ])("is made again after $after", async ({ giveUp }) => {
     await giveUp();
@@ -686,7 +687,7 @@ test("a replica that has gone on from its own end is made again if it lacks a fi
 test("newer points that are set aside replace older ones, and without room the VM is refused", async () => {
   await send(2, 2);
   await hosts.points.setAside(ID, new AbortController().signal);
-  expect((await hosts.points.leftOver())[0]?.reason).toMatch(
+  expect(filesIn(await hosts.points.leftOver())[0]?.reason).toMatch(
     / or until enough newer points are set aside here$/,
   );
   await send(2, 2);

@@ -3,6 +3,7 @@
 import { rmSync, writeFileSync } from "node:fs";
 import { afterEach, beforeEach, expect, onTestFinished, test } from "vitest";
 import { snapshotRunning } from "../../../../node/data/backup/own-snapshot.ts";
+import { filesIn, removeItems } from "../../../../node/data/domains/copies/left-over-items.ts";
 import { Replication } from "../../../../node/data/replication/replication.ts";
 import { systemClock } from "../../../../node/system/clock.ts";
 import { ID, TwoHosts } from "./two-hosts.ts";
@@ -176,16 +177,16 @@ test.each(["--off", "a release"])(
   async (how) => {
     await replication.protect("web", { host: "beta", name: "beta", everyMs: 20, keep: 2 });
     await expect.poll(() => look()?.point?.number).toBeGreaterThan(1);
-    expect(await hosts.points.leftOver()).toEqual([]);
+    expect(filesIn(await hosts.points.leftOver())).toEqual([]);
     const remove = () => hosts.alpha.metadata.domains.remove(ID, { sync: true });
     if (how === "--off") await replication.unprotect("web", "beta");
     else await hosts.alpha.domains.jobs.run({ id: ID }, "change", () => replication.removing(ID, remove));
     // A point that was being sent at that moment is offered, too.
     const older = async () =>
-      (await hosts.points.leftOver()).filter(({ reason }) => !reason.includes("incomplete"));
+      filesIn(await hosts.points.leftOver()).filter(({ reason }) => !reason.includes("incomplete"));
     await expect.poll(older).toHaveLength(2);
     await hosts.points.stop();
-    await hosts.points.removeLeftOver(ID);
+    await removeItems(await hosts.points.leftOver(), ID);
     expect(await hosts.points.list(ID)).toHaveLength(1);
   },
 );

@@ -3,12 +3,13 @@
 import { existsSync, mkdirSync, readFileSync, renameSync, rmSync, symlinkSync, writeFileSync } from "node:fs";
 import { dirname, join } from "node:path";
 import { afterEach, beforeEach, expect, test } from "vitest";
+import { removeItems } from "../../../../node/data/domains/copies/left-over-items.ts";
 import { FileNotes } from "../../../../node/data/domains/disks/gate/file-notes.ts";
 import type { DataParts } from "../../../../node/data/parts.ts";
 import type { Replication } from "../../../../node/data/replication/replication.ts";
 import { PendingRestores } from "../../../../node/data/restore/pending-restores.ts";
 import { servePoints } from "../../../../node/data/restore/point-source.ts";
-import { removeReplacedStates } from "../../../../node/data/restore/replaced-states.ts";
+import { replacedStates } from "../../../../node/data/restore/replaced-states.ts";
 import { planRestore } from "../../../../node/data/restore/restore-plan.ts";
 import type { Restores } from "../../../../node/data/restore/restores.ts";
 import { NO_LOG } from "../../../../node/system/log.ts";
@@ -121,7 +122,7 @@ test("a restore that is finished only after a purge leaves the restored disk in 
   // The first two writes store the names of the two disks.
   failJournal(3);
   await restore("3.1");
-  await removeReplacedStates(parts, ID);
+  await removeItems(await replacedStates(parts), ID);
   await new PendingRestores(parts).settleAll();
   expect(await rootPath()).toBe(path);
   expect(existsSync(path) && readFileSync(path)[0]).toBe(1);

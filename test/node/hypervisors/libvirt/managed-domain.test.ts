@@ -27,7 +27,8 @@ import {
   removeFormerCopies,
   restoreFormerCopies,
 } from "../../../../node/data/domains/copies/former-copies.ts";
-import { leftOverOf, removeLeftOver } from "../../../../node/data/domains/copies/left-over.ts";
+import { leftOverOf } from "../../../../node/data/domains/copies/left-over.ts";
+import { filesIn, removeItems } from "../../../../node/data/domains/copies/left-over-items.ts";
 import { noteEnd } from "../../../../node/data/domains/guests/guest-end.ts";
 import { HostDomains } from "../../../../node/data/domains/host-domains.ts";
 import { layersIn } from "../../../../node/data/domains/layers/host-layers.ts";
@@ -516,8 +517,10 @@ test("a purge of an old copy removes a definition whose disk has no path now", a
 test("the file of a first migration that was cancelled can be removed", async () => {
   await metadata.domains.remove(ID, { sync: true });
   await putDisk(disk);
-  expect((await leftOverOf(deps())).map(({ path, stays }) => [path, stays])).toEqual([[disk, undefined]]);
-  expect(await removeLeftOver(deps(), ID)).toEqual([]);
+  expect(filesIn(await leftOverOf(deps())).map(({ path, stays }) => [path, stays])).toEqual([
+    [disk, undefined],
+  ]);
+  expect((await removeItems(await leftOverOf(deps()), ID)).left).toEqual([]);
   expect(existsSync(disk)).toBe(false);
 });
 

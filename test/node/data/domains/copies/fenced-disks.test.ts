@@ -7,7 +7,8 @@ import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { expect, onTestFinished, test } from "vitest";
 import { hostPaths, makeDomainFolder } from "../../../../../node/config/host-paths.ts";
-import { leftOverOf, removeLeftOver } from "../../../../../node/data/domains/copies/left-over.ts";
+import { leftOverOf } from "../../../../../node/data/domains/copies/left-over.ts";
+import { filesIn, removeItems } from "../../../../../node/data/domains/copies/left-over-items.ts";
 import { HISTORY_PER_DOMAIN_MAX } from "../../../../../storage/metadata/migration-history.ts";
 import { domainRecord } from "../../../../contract/metadata-records.ts";
 import { MemoryMetadata } from "../../../../storage/metadata/memory-metadata.ts";
@@ -37,13 +38,15 @@ test("a fenced VM's disks are listed after any number of migrations, and the use
   const host = await fencedHost();
   for (let count = 0; count < HISTORY_PER_DOMAIN_MAX; count++)
     await host.metadata.history.add({ ...MOVE, outcome: "completed", figures: "{}" }, { sync: false });
-  expect((await leftOverOf(host)).map(({ path, generation, stays }) => [path, generation, stays])).toEqual([
+  expect(
+    filesIn(await leftOverOf(host)).map(({ path, generation, stays }) => [path, generation, stays]),
+  ).toEqual([
     [host.own, 2, undefined],
     [host.users, 2, true],
   ]);
-  expect(await removeLeftOver(host, "d")).toContain(host.users);
+  expect((await removeItems(await leftOverOf(host), "d")).left).toContain(host.users);
   expect(host.files.map((file) => existsSync(file))).toEqual([false, true, true]);
-  expect(await leftOverOf(host)).toEqual([]);
+  expect(filesIn(await leftOverOf(host))).toEqual([]);
 });
 
 test("a fenced disk that has become another VM's disk is neither listed nor deleted", async () => {
@@ -53,8 +56,8 @@ test("a fenced disk that has become another VM's disk is neither listed nor dele
     domain: domainRecord({ id: "rescue", vbds: [disk] }),
     vbds: [{ ...disk, domain: "rescue", path: host.own, exportToken: "t" }],
   });
-  expect(await leftOverOf(host)).toMatchObject([{ path: host.users }]);
-  await removeLeftOver(host, "d");
+  expect(filesIn(await leftOverOf(host))).toMatchObject([{ path: host.users }]);
+  await removeItems(await leftOverOf(host), "d");
   expect(existsSync(host.own)).toBe(true);
 });
 
@@ -64,10 +67,14 @@ test("a fenced disk stays until the program that writes to it has ended", async 
   const writer = spawn("cat", { stdio: ["pipe", file, "ignore"] });
   onTestFinished(() => void writer.kill());
   closeSync(file);
-  expect(await removeLeftOver(host, "d")).toEqual([host.own, host.users, host.files[2]]);
+  expect((await removeItems(await leftOverOf(host), "d")).left).toEqual([
+    host.own,
+    host.users,
+    host.files[2],
+  ]);
   writer.kill();
   await once(writer, "exit");
-  await removeLeftOver(host, "d");
+  await removeItems(await leftOverOf(host), "d");
   expect(existsSync(host.own)).toBe(false);
 });
 
@@ -76,7 +83,7 @@ test("the memory of a VM that has left is listed and deleted too", async () => {
   const path = host.paths.keptMemory("d");
   writeFileSync(path, "pages");
   await host.metadata.journal.commit({ domain: domainRecord({ id: "d", owner: "B", state: "away" }) });
-  expect(await leftOverOf(host)).toContainEqual(expect.objectContaining({ path }));
-  await removeLeftOver(host, "d");
+  expect(filesIn(await leftOverOf(host))).toContainEqual(expect.objectContaining({ path }));
+  await removeItems(await leftOverOf(host), "d");
   expect(existsSync(path)).toBe(false);
 });

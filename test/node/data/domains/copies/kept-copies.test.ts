@@ -10,7 +10,8 @@ import { dirname, join } from "node:path";
 import { afterAll, expect, test } from "vitest";
 import { hostPaths } from "../../../../../node/config/host-paths.ts";
 import { besideKept, forgetNotes, restoreKept } from "../../../../../node/data/domains/copies/kept-copies.ts";
-import { removeLeftOver } from "../../../../../node/data/domains/copies/left-over.ts";
+import { leftOverOf } from "../../../../../node/data/domains/copies/left-over.ts";
+import { removeItems } from "../../../../../node/data/domains/copies/left-over-items.ts";
 import { MemoryMetadata } from "../../../../storage/metadata/memory-metadata.ts";
 import { recordOf } from "../../layers/layer-host.ts";
 import { withGate } from "../disks/gate/lone-gate.ts";
@@ -78,7 +79,7 @@ test("purge deletes the next file of an interrupted change, unless a disk has it
     domain: recordOf({ id: "e", name: "web", hypervisor: "qemu", config: "" }),
     vbds,
   });
-  await removeLeftOver(withGate({ metadata, paths, self: "beta" }), "e");
+  await removeItems(await leftOverOf(withGate({ metadata, paths, self: "beta" })), "e");
   expect(await metadata.vbds.list("e")).toEqual([vbds[0]]);
   expect(vbds.map(({ path }) => existsSync(path))).toEqual([true, true, false]);
 });
