@@ -108,14 +108,14 @@ groups:
       - alert: BackupOld
         expr: sojourn_backup_overdue == 1
         for: 10m
-        labels: { severity: ticket, code: BACKUP_OLD }
+        labels: { severity: page, code: BACKUP_OLD }
         annotations:
           summary: The next backup of {{ $labels.domain }} has not come in the usual time
           remedy: "`sojourn show NAME` names the host that made the last one"
       - alert: BackupFailed
         expr: sojourn_backup_failed == 1
         for: 10m
-        labels: { severity: ticket, code: BACKUP_FAILED }
+        labels: { severity: page, code: BACKUP_FAILED }
         annotations:
           summary: The last backup of {{ $labels.domain }} failed
           remedy: "`sojourn show NAME` says why"

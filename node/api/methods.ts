@@ -5,7 +5,7 @@
 
 import type { ApiHandlers } from "../contract/api.ts";
 import { backupHandlers } from "./backups/backup-methods.ts";
-import { lastBackupHandlers } from "./backups/last-backups.ts";
+import { LastBackups, lastBackupHandlers } from "./backups/last-backups.ts";
 import { restoreHandlers } from "./backups/restore-methods.ts";
 import { checkHandlers } from "./checks/check-methods.ts";
 import { accessHandlers } from "./cluster/access-methods.ts";
@@ -46,9 +46,15 @@ export function apiHandlers(deps: ApiDeps): ApiHandlers {
   const health = new ClusterHealth(deps);
   const tried = new TriedCopies(deps, () => health.refresh());
   const checks = new OwnChecks(deps);
-  const status = statusHandlers(deps, { tried, health, checks });
+  const backups = new LastBackups(deps);
+  const status = statusHandlers(deps, { tried, health, checks, backups });
   const withReplicas = toldReplicaHandlers(deps, health, { ...own, ...replicationHandlers(deps) });
-  const withBackups = lastBackupHandlers(deps, { ...own, ...travelling, ...withReplicas, ...status });
+  const withBackups = lastBackupHandlers(deps, backups, {
+    ...own,
+    ...travelling,
+    ...withReplicas,
+    ...status,
+  });
   return withTypedNames(deps, {
     ...hostHandlers(deps),
     ...memberHandlers(deps),

@@ -3,8 +3,9 @@
 import { spawn } from "node:child_process";
 import { randomUUID } from "node:crypto";
 import { once } from "node:events";
-import { parse, resolve } from "node:path";
+import { parse } from "node:path";
 import type { Command } from "commander";
+import { newPath } from "../config/typed-paths.ts";
 import type { Api, Backup } from "../contract/api.ts";
 import type { ControlClient } from "../contract/client.ts";
 import { NodeError } from "../errors/errors.ts";
@@ -93,8 +94,10 @@ async function backUp(client: ControlClient, request: Wish, options: BackupOptio
     );
   }
   if (to !== undefined) {
-    const folder = resolve(to);
-    return recorded(client, { domain, folder }, () => toFolder(client, request, { ...options, folder }));
+    return recorded(client, domain, async () => {
+      const folder = await newPath(to);
+      return { ...(await toFolder(client, request, { ...options, folder })), folder };
+    });
   }
   const read = (work: Work): Promise<Backup> =>
     reading(client, request, (served, signal) => {
@@ -103,7 +106,7 @@ async function backUp(client: ControlClient, request: Wish, options: BackupOptio
     });
   // Without a command to run, we cannot know whether the disks were read. So do not record a backup.
   if (run === undefined) return void (await read(untilInterrupted(options)));
-  return recorded(client, { domain }, async () => {
+  return recorded(client, domain, async () => {
     const backup = await read(forEachDisk(run));
     process.stderr.write(`${pointText(backup)} was read${freezeText(backup)}\n`);
     return backup;
@@ -113,14 +116,14 @@ async function backUp(client: ControlClient, request: Wish, options: BackupOptio
 /** Runs a backup, and tells the daemon how it has ended, for `show`, `status` and the metrics. */
 async function recorded(
   client: ControlClient,
-  { domain, folder }: { domain: string; folder?: string },
-  work: () => Promise<Backup>,
+  domain: string,
+  work: () => Promise<Backup & { folder?: string }>,
 ): Promise<void> {
   // Ignore the error: the daemon is down, and that does not change the backup's result.
   const note = (params: Api["note-backup"]["params"]): Promise<unknown> =>
     client.call("note-backup", params).catch(() => undefined);
   const beganAt = new Date().toISOString();
-  const { point, takenAt, isCurrent, ...backup } = await work().catch(async (error: unknown) => {
+  const { point, takenAt, isCurrent, folder, ...backup } = await work().catch(async (error: unknown) => {
     await note({ domain, failure: describeFailure(error, "").message.slice(0, 1000) });
     throw error;
   });

@@ -1,9 +1,9 @@
 /** `sojourn check --from`: reads a backup folder against its checksums. It needs no daemon. */
 
-import { resolve } from "node:path";
 import { type Command, InvalidArgumentError } from "commander";
 import { toType } from "../../protocol/command-text.ts";
 import type { FolderReport } from "../archive/backup/folder-report.ts";
+import { lastingPath } from "../config/typed-paths.ts";
 import { formatSize } from "../system/sizes.ts";
 import { type ApiOptions, printResult } from "./command.ts";
 import { printable, UsageError } from "./output.ts";
@@ -32,9 +32,10 @@ export async function checkFolder(options: FolderOptions): Promise<void> {
   if (!from) throw new UsageError(from === undefined ? "--sample needs --from" : "--from is empty");
   const { reportOn } = await import("../archive/backup/folder-report.ts");
   const line = new ProgressLine(`check of ${from}`);
-  const report = await reportOn(resolve(from), { share: sample / 100, onRead: line.byteCounter() }).finally(
-    () => line.end(),
-  );
+  const report = await reportOn(await lastingPath(from), {
+    share: sample / 100,
+    onRead: line.byteCounter(),
+  }).finally(() => line.end());
   printResult(options, report, () =>
     [
       ...linesOf(report, sample),

@@ -3,13 +3,14 @@
 import { statSync } from "node:fs";
 import { type Command, Option } from "commander";
 import { toType } from "../../protocol/command-text.ts";
+import { typedPath } from "../config/typed-paths.ts";
 import type { Api, VbdRequest } from "../contract/api.ts";
 import type { ControlClient } from "../contract/client.ts";
 import { traitsOf } from "../hypervisors/kinds.ts";
 import { collect, integer, memorySize, sizeWithUnit } from "./arguments.ts";
 import { type ApiOptions, addApiCommand, printResult, withClient } from "./command.ts";
 import { tellingWhatGoesOn } from "./interrupted.ts";
-import { fileNamed, settingsText, vbdRequest } from "./machine-options.ts";
+import { settingsText, vbdRequest } from "./machine-options.ts";
 import { printable, UsageError } from "./output.ts";
 import { withoutXlFile } from "./setup/xl-file.ts";
 
@@ -67,7 +68,7 @@ export function addCreate(program: Command): void {
     )
     .option(
       "--hypervisor <kind>",
-      "qemu, xen, or wasm: a test guest that writes test data (default: wasm; if --disk names an existing disk, qemu or xen, whichever this host has)",
+      "qemu, xen, or wasm: a test guest that writes test data (default: wasm; with an image or an existing disk, qemu or xen, whichever this host has)",
     )
     .option("--memory <size>", "the guest's memory, such as 2GiB (default for wasm: 64MiB)", memorySize)
     .option(
@@ -83,7 +84,7 @@ export function addCreate(program: Command): void {
     .option("--config <json>", "settings of the hypervisor adapter: JSON, or a file with JSON")
     .option(
       "--overwrite-disks",
-      "wasm: let the test guest overwrite the files and devices that --disk names; without it, it only reads them",
+      "wasm: let the test guest overwrite existing disks and copies of images; without it, it only reads them",
     )
     .option("--workload <name>", "wasm: idle, web, video or diabolical (default: web)")
     .option("--seed <n>", "wasm: seed of the workload's random choices (default: 1)", integer({ min: 1 }))
@@ -113,7 +114,7 @@ async function create(name: string | undefined, options: CreateCliOptions): Prom
       );
       return aside === undefined ? created : { ...created, notes: [...renamed, ...(created.notes ?? [])] };
     };
-    const done = await (fromXl === undefined ? call() : withoutXlFile(fileNamed(fromXl), call));
+    const done = await (fromXl === undefined ? call() : withoutXlFile(typedPath(fromXl), call));
     const unnamed = isUnnamed ? await testGuestNote(client, params) : [];
     const all = [...notes, ...unnamed, ...(done.notes ?? [])];
     const lines = [
@@ -152,37 +153,27 @@ type CreateRequest = {
   isUnnamed?: boolean;
 };
 
-function createParams(name: string | undefined, options: CreateCliOptions): CreateRequest["params"] {
-  const { memory, disk: vbd = [], overwriteDisks = false } = options;
-  const disk = vbd.find(isThere);
-  const hypervisor = options.hypervisor ?? (disk === undefined ? "wasm" : undefined);
+function wishFrom(name: string | undefined, options: CreateCliOptions): CreateRequest {
+  const { memory, disk = [], workload, seed, fill, overwriteDisks = false } = options;
   if (name === undefined) throw new UsageError("the VM needs a name");
-  if (hypervisor !== "wasm") refuseTestOptions(options, disk);
+  const vbds = withImage(disk, options);
+  const existing = vbds.find(isThere);
+  const hasTestOption = overwriteDisks || [workload, seed, fill].some((option) => option !== undefined);
+  const isReal = existing !== undefined || (!hasTestOption && vbds.some(({ image }) => image !== undefined));
+  const hypervisor = options.hypervisor ?? (isReal ? undefined : "wasm");
+  if (hypervisor !== "wasm") refuseTestOptions(options, existing);
   if (memory === undefined && hypervisor !== "wasm")
     throw new UsageError("the guest needs memory: add --memory, such as --memory 2GiB");
-  const vbds = withImage(vbd, options);
-  return {
+  const params = {
     name,
     ...(hypervisor !== undefined && { hypervisor }),
     memoryBytes: memory ?? WASM_MEMORY_BYTES,
-    vbds: overwriteDisks ? vbds.map((each) => (each.path ? { ...each, overwrite: true } : each)) : vbds,
+    vbds: vbds.map((each) =>
+      overwriteDisks && (each.path ?? each.image) ? { ...each, overwrite: true } : each,
+    ),
     config: adapterConfig(options),
   };
-}
-
-/**
- * Builds the `create` request. Adds a note if the user gave an image but no hypervisor: a test guest runs then, not the
- * image.
- */
-function wishFrom(name: string | undefined, options: CreateCliOptions): CreateRequest {
-  const params = createParams(name, options);
-  const { hypervisor, workload, seed, fill } = options;
-  const isAskedFor = [hypervisor, workload, seed, fill].some((option) => option !== undefined);
-  if (params.hypervisor !== "wasm" || isAskedFor) return { params };
-  const hasImage = params.vbds.some(({ image }) => image !== undefined);
-  if (!hasImage) return { params, isUnnamed: true };
-  const note = `this is a test guest, which writes test data over its copy of the image. To boot the image instead: ${removal(params.name)}, then create it with --hypervisor qemu (or xen) and --memory`;
-  return { params, notes: [note] };
+  return { params, isUnnamed: hypervisor === "wasm" && options.hypervisor === undefined && !hasTestOption };
 }
 
 /**
@@ -232,19 +223,23 @@ function refuseTestOptions(options: CreateCliOptions, disk: VbdRequest | undefin
 }
 
 /**
- * Returns the hypervisor for a VM with an existing disk. Such a disk belongs to a real machine, so the built-in test
- * guest is never chosen for it.
+ * Returns the hypervisor for a VM with an existing disk or an image. Such a disk belongs to a real machine, so the
+ * built-in test guest is never chosen for it.
  */
 async function realHypervisor(client: ControlClient, vbds: readonly VbdRequest[]): Promise<string> {
   const { hypervisors } = await client.call("info", {});
   // Leave out libvirt, too: its VMs are only taken over with --from-libvirt, never created from a disk.
   const [first, ...others] = hypervisors.filter((kind) => traitsOf(kind).creation === "disks");
   if (first !== undefined && others.length === 0) return first;
-  const path = vbds.find(isThere)?.path;
+  const existing = vbds.find(isThere)?.path;
+  const what =
+    existing === undefined
+      ? `${vbds.find(({ image }) => image)?.image} is an image`
+      : `${existing} is there already`;
   throw new UsageError(
     first === undefined
-      ? `${path} is there already, and this host can run neither QEMU's guests nor Xen's (\`sojourn doctor\` says what is missing): which hypervisor is it for, --hypervisor qemu or --hypervisor xen? --hypervisor wasm is a test guest, which only reads it`
-      : `${path} is there already, and this host has several hypervisors: which one is it for, ${[first, ...others].map((kind) => `--hypervisor ${kind}`).join(" or ")}?`,
+      ? `${what}, and this host can run neither QEMU's guests nor Xen's (\`sojourn doctor\` says what is missing): which hypervisor is it for, --hypervisor qemu or --hypervisor xen? --hypervisor wasm is a test guest, which only reads it`
+      : `${what}, and this host has several hypervisors: which one is it for, ${[first, ...others].map((kind) => `--hypervisor ${kind}`).join(" or ")}?`,
   );
 }
 
@@ -263,7 +258,7 @@ async function paramsFromXl(
 ): Promise<CreateRequest> {
   refuseBeside("--from-xl", "the file", options);
   const { readXlDomain } = await import("./setup/from-xl.ts");
-  const file = fileNamed(fromXl);
+  const file = typedPath(fromXl);
   const { notes, config, ...domain } = await readXlDomain(file, { name, ...(type && { type }) });
   const params = { ...domain, hypervisor: "xen", config: JSON.stringify(config) };
   const live = domain.runningAs === undefined ? [] : ["it runs on, without a reboot"];
@@ -286,7 +281,7 @@ function withImage(
     throw new UsageError(
       "--image makes a new first disk, but the first --disk names a file: leave out one of them",
     );
-  return [{ ...first, image: fileNamed(image), ...(flatten ? { flatten } : {}) }, ...others];
+  return [{ ...first, image: typedPath(image), ...(flatten ? { flatten } : {}) }, ...others];
 }
 
 /** The settings for the hypervisor adapter, as JSON. --workload, --seed and --fill are settings of the wasm adapter. */

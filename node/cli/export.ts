@@ -3,11 +3,11 @@
  * reads and writes that file.
  */
 
-import { resolve } from "node:path";
 import type { Command } from "commander";
 import { toType } from "../../protocol/command-text.ts";
 import { FileReader } from "../archive/export/file-reader.ts";
 import { FileWriter } from "../archive/export/file-writer.ts";
+import { lastingPath, newPath } from "../config/typed-paths.ts";
 import type { Api, Imported } from "../contract/api.ts";
 import type { ControlClient } from "../contract/client.ts";
 import { type ExportTarget, type ImportSource, offerFile } from "../data/export/file-link.ts";
@@ -55,7 +55,7 @@ export function addExportAndImport(program: Command): void {
 }
 
 async function exportDomain(domain: string, given: string, options: ExportOptions): Promise<void> {
-  const path = pathOf(given);
+  const path = await newPath(fileOf(given));
   const line = new ProgressLine(`export of ${domain}`);
   await withClient(options, async (client) => {
     const file = await FileWriter.open(path, {
@@ -94,7 +94,7 @@ async function exportDomain(domain: string, given: string, options: ExportOption
 async function importFile(given: string, options: ImportOptions): Promise<void> {
   if (options.check && options.salvage)
     throw new UsageError("--check changes nothing, so it takes no --salvage");
-  const path = pathOf(given);
+  const path = await lastingPath(fileOf(given));
   const line = new ProgressLine(given);
   const file = await FileReader.open(path, {
     passphrase: () => passphrase(false),
@@ -167,10 +167,10 @@ async function callWithFile<Method extends "export" | "import">(
   }
 }
 
-function pathOf(given: string): string {
+function fileOf(given: string): string {
   if (given === "-" || given === "")
     throw new UsageError("name a regular file: a transfer through a pipe could not be resumed");
-  return resolve(given);
+  return given;
 }
 
 async function passphrase(isNew: boolean): Promise<string> {

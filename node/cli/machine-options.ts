@@ -1,9 +1,9 @@
 /** Reads the options that describe a VM's machine, for `create` and `set`. */
 
 import { existsSync } from "node:fs";
-import { resolve } from "node:path";
 import { InvalidArgumentError } from "commander";
 import { type HandedJson, readHandedJson } from "../config/handed-json.ts";
+import { typedPath } from "../config/typed-paths.ts";
 import type { VbdRequest } from "../contract/api.ts";
 import { pathMeant, readHandedText } from "../system/handed-text.ts";
 import { parseSize } from "../system/sizes.ts";
@@ -21,20 +21,12 @@ export function vbdRequest(text: string): VbdRequest {
   if (name === undefined || value === undefined) {
     throw new InvalidArgumentError("It must be NAME=SIZE or NAME=PATH.");
   }
-  if (value.startsWith(COPY)) return { name, image: fileNamed(value.slice(COPY.length)) };
-  if (value.includes("/")) return { name, path: fileNamed(value) };
+  if (value.startsWith(COPY)) return { name, image: typedPath(value.slice(COPY.length)) };
+  if (value.includes("/")) return { name, path: typedPath(value) };
   if (parseSize(value) === undefined && existsSync(value)) {
     throw new InvalidArgumentError(`Give the file with its folder: ${name}=./${value}`);
   }
   return { name, sizeBytes: vbdSize(value) };
-}
-
-/**
- * Returns the full path of the file that the user named. Expands "~" here, because some shells do not do so after
- * "=".
- */
-export function fileNamed(text: string): string {
-  return resolve(pathMeant(text));
 }
 
 /** A disk size below this number needs a unit. The user probably means GiB or MiB, not bytes. */
@@ -69,7 +61,8 @@ export function settingsText(config: string): string {
 
 /** Returns the content of the file that --config names; undefined if the value is inline JSON. */
 function fileText(config: string): string | undefined {
-  const path = fileNamed(config);
+  // Inline JSON comes here too, and its colons are not those of an address.
+  const path = pathMeant(config);
   try {
     return readHandedText(path);
   } catch (cause) {

@@ -3,8 +3,8 @@
 import { randomBytes } from "node:crypto";
 import { once } from "node:events";
 import { existsSync } from "node:fs";
-import { resolve } from "node:path";
 import type { Command } from "commander";
+import { lastingPath, typedPath } from "../config/typed-paths.ts";
 import { formatSize } from "../system/sizes.ts";
 import { integer } from "./arguments.ts";
 import { addCommand } from "./command.ts";
@@ -34,12 +34,13 @@ async function serve(file: string, options: NbdServeOptions): Promise<void> {
   if ((unix === undefined) === (port === undefined)) {
     throw new UsageError("nbd-serve needs one place to listen: --unix PATH or --port N");
   }
-  if (!existsSync(file)) throw new UsageError(`there is no file ${file}`);
+  const path = await lastingPath(file);
+  if (!existsSync(path)) throw new UsageError(`there is no file ${file}`);
   const { serveFile } = await import("../../storage/nbd/serve-file.ts");
-  const asked = unix === undefined ? { host: "127.0.0.1", port: port ?? 0 } : { unixPath: resolve(unix) };
+  const asked = unix === undefined ? { host: "127.0.0.1", port: port ?? 0 } : { unixPath: typedPath(unix) };
   const stopAsked = Promise.race([once(process, "SIGINT"), once(process, "SIGTERM")]);
   const exportName = isSecret ? randomBytes(16).toString("hex") : "";
-  const served = { path: resolve(file), address: asked, readOnly, exportName, isSecret };
+  const served = { path, address: asked, readOnly, exportName, isSecret };
   const { address, sizeBytes, stop } = await serveFile(served).catch(explainRefusal);
   const uri =
     "unixPath" in address

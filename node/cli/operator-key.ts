@@ -6,6 +6,7 @@
 
 import { existsSync } from "node:fs";
 import type { Command } from "commander";
+import { typedPath } from "../config/typed-paths.ts";
 import type { OperatorReport } from "../contract/api.ts";
 import type { ControlClient } from "../contract/client.ts";
 import { type ApiOptions, addApiCommand, printResult, withClient } from "./command.ts";
@@ -44,7 +45,7 @@ async function operatorKey(
     printResult(options, present, formatReport);
     return;
   }
-  const key = await openKey(file, { mayCreate: allow === undefined });
+  const key = await openKey(typedPath(file), { mayCreate: allow === undefined });
   // Once a cluster has an operator's key, only hosts that the key allows are members. So when the cluster gets the
   // key, sign that all present members are allowed.
   const hosts = allow === undefined ? await memberIds(client) : [allow];
@@ -60,7 +61,7 @@ export async function signRevocation(
   hosts: readonly string[],
 ): Promise<string[]> {
   const { cluster } = await client.call("operator", {});
-  return (await openKey(file, { mayCreate: false })).sign("revoke", cluster, hosts);
+  return (await openKey(typedPath(file), { mayCreate: false })).sign("revoke", cluster, hosts);
 }
 
 async function memberIds(client: ControlClient): Promise<string[]> {

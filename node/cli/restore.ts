@@ -1,9 +1,9 @@
 /** `sojourn restore`: brings a VM back to a backup or a recovery point, or makes a new VM of one. */
 
 import { randomUUID } from "node:crypto";
-import { resolve } from "node:path";
 import type { Command } from "commander";
 import { toType } from "../../protocol/command-text.ts";
+import { lastingPath } from "../config/typed-paths.ts";
 import type { Api, BandwidthRule, Restored, RestoreNews } from "../contract/api.ts";
 import type { ControlClient } from "../contract/client.ts";
 import { NodeError } from "../errors/errors.ts";
@@ -54,7 +54,7 @@ export function addRestore(program: Command): void {
       "after",
       "\nThe VM is off afterwards. Its state from before is kept on this host until `sojourn purge` deletes it.",
     )
-    .action((domain: string, options: RestoreOptions) => {
+    .action(async (domain: string, options: RestoreOptions) => {
       const { from, point, on, as, force } = options;
       if ((from === undefined) === (point === undefined))
         throw new UsageError("say what to restore: either --from FOLDER, or --point POINT");
@@ -65,7 +65,7 @@ export function addRestore(program: Command): void {
       const params = {
         id: randomUUID(),
         domain,
-        ...(from !== undefined && { from: resolve(from) }),
+        ...(from !== undefined && { from: await lastingPath(from) }),
         ...(point !== undefined && { point }),
         ...(on !== undefined && { host: on }),
         ...(options.bandwidth && { bandwidth: options.bandwidth }),

@@ -11,6 +11,7 @@ import { clusterFile } from "../config/data-folder.ts";
 import { isPackaged, PACKAGED_PROGRAM } from "../config/package-places.ts";
 import { serviceDataFolder } from "../config/service-folder.ts";
 import { dataFolder, defaultDataDir, findSocketPath } from "../config/socket-path.ts";
+import { typedPath } from "../config/typed-paths.ts";
 import { ControlClient } from "../contract/client.ts";
 import { NodeError } from "../errors/errors.ts";
 import { OS_RELEASE, usesDnf } from "../system/package-manager.ts";
@@ -73,7 +74,7 @@ async function setup(options: SetupOptions, command: Command): Promise<void> {
     throw new UsageError(
       "say what this host is to be set up for: --service, --libvirt, or --xen before Xen is installed",
     );
-  const root = resolve(options.root);
+  const root = typedPath(options.root);
   const plan = await planOf(options, { root, isNamed: command.getOptionValueSource("dataDir") === "cli" });
   const { dataDir, tested } = plan;
   const steps = [...plan.steps, ...(tested ?? [])];

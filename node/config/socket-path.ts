@@ -8,6 +8,7 @@ import { homeFolder } from "../system/own-user.ts";
 import { configFile } from "./data-folder.ts";
 import { parseHandedJson } from "./handed-json.ts";
 import { serviceDataFolder } from "./service-folder.ts";
+import { typedPath } from "./typed-paths.ts";
 
 /**
  * Longest path of a unix socket in bytes. On Linux, `sun_path` holds 108 bytes including the terminator, and a longer
@@ -67,7 +68,7 @@ export function defaultDataDir(env: NodeJS.ProcessEnv = process.env, root = "/")
  * Earlier versions then created a folder called `~`; if there is one, it stays in use.
  */
 export function dataFolder(text: string): string {
-  return resolve(existsSync(text) ? text : pathMeant(text));
+  return existsSync(text) ? resolve(text) : typedPath(text);
 }
 
 /**

@@ -312,7 +312,7 @@ test("the VM's host reports the backups that another host has made, also a faile
   await refusal(beta, ["backup", "shop", "--run", "false"], "BACKUP_CUT_SHORT");
   await untilBackup((backup) => backup?.failure !== undefined);
   expect((await alpha.call("status", {})).wants).toContainEqual(
-    expect.objectContaining({ code: "BACKUP_FAILED", domain: "shop", host: "beta" }),
+    expect.objectContaining({ code: "BACKUP_FAILED", isUrgent: true, domain: "shop", host: "beta" }),
   );
   const values = (await alpha.call("metrics", {}))
     .filter(({ name }) => name.startsWith("sojourn_backup_"))
@@ -328,9 +328,27 @@ test("the VM's host reports the backups that another host has made, also a faile
   const longAgo = new Date(Date.now() - 9 * 86_400_000).toISOString();
   await alpha.call("note-backup", { domain: "shop", made: { point, takenAt: longAgo, currentAt: longAgo } });
   expect((await alpha.call("status", {})).wants).toContainEqual(
-    expect.objectContaining({ code: "BACKUP_OLD", domain: "shop" }),
+    expect.objectContaining({ code: "BACKUP_OLD", isUrgent: true, domain: "shop" }),
   );
   await sojournJson(alpha, "backup", "shop", "--forget");
+});
+
+test("a backup that is typed on a host without the VM's data is no failed backup", async () => {
+  await createOff("solo", { root: newDisk("solo") });
+  await until("beta knows of it", async () =>
+    (await beta.call("list", {})).find(({ name }) => name === "solo"),
+  );
+  await refusal(beta, ["backup", "solo", "--to", inFolder("of-solo")], "DOMAIN_ELSEWHERE");
+  const unmounted = ["backup", "solo", "--to", inFolder("unmounted/solo")];
+  await refusal(beta, unmounted, "FILE_UNUSABLE");
+  for (const host of [alpha, beta])
+    expect(await host.call("show", { domain: "solo" })).not.toHaveProperty("backup");
+  await refusal(alpha, unmounted, "FILE_UNUSABLE");
+  expect(await sojourn(alpha, "status")).toMatchObject({
+    code: 1,
+    stdout: expect.stringContaining("The backup of solo on alpha failed"),
+  });
+  await sojournJson(alpha, "backup", "solo", "--forget");
 });
 
 test("a crash leaves all disks as they were, or all restored", async () => {

@@ -35,7 +35,7 @@ export type SavedStates = {
   published: readonly PlacedReplica[];
 };
 
-type Reporting = Pick<ApiHandlers, "show" | "status" | "metrics" | "start" | "recover">;
+type Reporting = Pick<ApiHandlers, "show" | "metrics" | "start" | "recover">;
 
 /** A VM, the host that has it, and the hosts with its replicas. */
 type KnownVm = { id: string; name: string; host: string; hosts: readonly string[] };
@@ -56,9 +56,9 @@ const FUTURE_MS_MAX = 10 * 60_000;
 /** Returns the backup RPC handlers, plus wrappers for the `plain` handlers that need backup records. */
 export function lastBackupHandlers(
   deps: ApiDeps,
+  backups: LastBackups,
   plain: Reporting,
 ): Reporting & Pick<ApiHandlers, "note-backup" | "backup-records" | "backup-news"> {
-  const backups = new LastBackups(deps);
   return {
     "note-backup": (params) => backups.note(params),
     "backup-records": () => backups.told(),
@@ -79,14 +79,6 @@ export function lastBackupHandlers(
       const [backup] = await backups.of(({ id }) => id === detail.id);
       return { ...detail, ...(backup && { backup }) };
     },
-    status: async (params, call) => {
-      const [status, all] = await Promise.all([plain.status(params, call), backups.of(() => true)]);
-      return {
-        ...status,
-        wants: [...status.wants, ...all.flatMap(wantsOf)],
-        ...(all.length > 0 && { backups: all }),
-      };
-    },
     metrics: async (params, call) => {
       const own = backups.of(({ host }) => host === deps.self);
       const [families, all] = await Promise.all([plain.metrics(params, call), own]);
@@ -95,7 +87,7 @@ export function lastBackupHandlers(
   };
 }
 
-class LastBackups {
+export class LastBackups {
   readonly #deps: ApiDeps;
   readonly #exclusion: Exclusion;
   readonly #records: BackupRecords;
@@ -136,9 +128,16 @@ class LastBackups {
     failure,
     forget,
   }: Api["note-backup"]["params"]): Promise<Api["note-backup"]["result"]> {
-    const { metadata, placements, hostName } = this.#deps;
-    const found = (await metadata.domains.find(query))?.id ?? placements.find(query)?.claim.domain;
-    const domain = found ?? (await domainHere(this.#deps, query));
+    const { metadata, placements, self, hostName } = this.#deps;
+    const vm = await metadata.domains.find(query);
+    const domain = vm?.id ?? placements.find(query)?.claim.domain ?? (await domainHere(this.#deps, query));
+    // A backup that was typed on a host without the VM's data says nothing about the VM's backups.
+    if (
+      failure !== undefined &&
+      vm?.owner !== self &&
+      (await metadata.replicas.get(domain, self)) === undefined
+    )
+      return { domain };
     const now = new Date().toISOString();
     const news: BackupRecord = {
       domain,
@@ -254,6 +253,11 @@ function forMembers({ last, failure, ...record }: BackupRecord): BackupRecord {
   return { ...record, ...open, last: rest };
 }
 
+/** Reports the VMs whose last backup has failed, or is overdue. */
+export function backupProblems({ backups = [] }: { backups?: readonly LastBackup[] }): Want[] {
+  return backups.flatMap(wantsOf);
+}
+
 function wantsOf({ name, last, ageSeconds = 0, isOverdue, failure }: LastBackup): Want[] {
   const good =
     last === undefined ? "it has no good backup" : `its last good backup is ${roughly(ageSeconds)} old`;
@@ -266,7 +270,7 @@ function wantsOf({ name, last, ageSeconds = 0, isOverdue, failure }: LastBackup)
     return [
       {
         code: "BACKUP_FAILED",
-        isUrgent: false,
+        isUrgent: true,
         domain: name,
         host,
         says,
@@ -280,7 +284,7 @@ function wantsOf({ name, last, ageSeconds = 0, isOverdue, failure }: LastBackup)
   return [
     {
       code: "BACKUP_OLD",
-      isUrgent: false,
+      isUrgent: true,
       domain: name,
       host,
       says,

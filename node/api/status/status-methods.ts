@@ -7,6 +7,7 @@ import type { statusMethods } from "../../contract/methods/status.ts";
 import type { Health, WantCode } from "../../contract/schemas/status.ts";
 import { NodeError } from "../../errors/errors.ts";
 import { Acknowledgements } from "../acknowledgements.ts";
+import type { LastBackups } from "../backups/last-backups.ts";
 import { listedMembers, memberRows } from "../cluster/member-rows.ts";
 import { placedState } from "../cluster/placed-rows.ts";
 import type { ApiDeps } from "../deps.ts";
@@ -60,13 +61,14 @@ type Sources = {
   tried: TriedCopies;
   health: ClusterHealth;
   checks: OwnChecks;
+  backups: LastBackups;
   notices: Notices;
   weakWays(): Promise<WeakWaysOfHost[]>;
 };
 
 export function statusHandlers(
   deps: ApiDeps,
-  { tried, health, checks }: Pick<Sources, "tried" | "health" | "checks">,
+  { tried, health, checks, backups }: Pick<Sources, "tried" | "health" | "checks" | "backups">,
 ): Pick<ApiHandlers, Methods> {
   const since = new StateClock(deps);
   const acknowledgements = new Acknowledgements(hostPaths(deps.dataDir).acknowledged, deps.log);
@@ -78,6 +80,7 @@ export function statusHandlers(
     tried,
     health,
     checks,
+    backups,
     notices,
     weakWays: clusterWeakWays(deps),
   };
@@ -111,9 +114,13 @@ export function statusHandlers(
 
 async function status(
   deps: ApiDeps,
-  { since, tried, health, checks, notices, weakWays }: Sources,
+  { since, tried, health, checks, backups, notices, weakWays }: Sources,
 ): Promise<Status> {
-  const [told, ownChecks] = await Promise.all([health.forStatus(), checks.list()]);
+  const [told, ownChecks, lastBackups] = await Promise.all([
+    health.forStatus(),
+    checks.list(),
+    backups.of(() => true),
+  ]);
   const domains = await withToldRestarts(deps, await domainRows(deps));
   return statusOf({
     ...(await localFacts(deps, notices, domains)),
@@ -126,6 +133,7 @@ async function status(
     runs: runRows(runFacts(deps)),
     weakWays: await weakWays(),
     checks: [...ownChecks, ...told.checks],
+    backups: lastBackups,
     told,
     isExcluded: deps.recovery.isExcluded(),
   });

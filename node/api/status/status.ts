@@ -18,6 +18,7 @@ import type {
 import { unlistedCount, unlistedNotice } from "../../contract/unlisted.ts";
 import { NodeError } from "../../errors/errors.ts";
 import { joinAgain } from "../../errors/excluded-remedies.ts";
+import { backupProblems } from "../backups/last-backups.ts";
 import { olderStates } from "../domains/older-rows.ts";
 import { failoverWants } from "../failover/failover-notices.ts";
 import { stuckRestarts, unreadyRestarts } from "../failover/failover-problems.ts";
@@ -75,6 +76,7 @@ export type StatusFacts = {
   tried?: readonly TriedCopy[];
   /** The last check of each stored copy, on all hosts. */
   checks?: readonly CopyCheck[];
+  backups?: NonNullable<Status["backups"]>;
   networks?: readonly NetworkRow[];
   ownNetworkProblems?: readonly Want[];
   silentSources?: readonly Want[];
@@ -126,6 +128,7 @@ export function statusOf(facts: StatusFacts): Status {
     sentence,
     wants,
     ...(facts.relays?.length && { relays: facts.relays }),
+    ...(facts.backups?.length && { backups: facts.backups }),
     counts,
     hostName,
     at: now.toISOString(),
@@ -289,6 +292,7 @@ const RULES: readonly ((facts: StatusFacts) => Want[])[] = [
   singleRelayRisks,
   checkProblems,
   lateCopies,
+  backupProblems,
   missingReplicas,
 ];
 

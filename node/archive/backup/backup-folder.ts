@@ -12,7 +12,7 @@
  * After an interruption, the next backup repeats steps 3 and 4, and a restore reads through the temporary files.
  */
 
-import { accessSync, constants, existsSync, lstatSync } from "node:fs";
+import { lstatSync } from "node:fs";
 import { mkdir, rename, rm, writeFile } from "node:fs/promises";
 import { dirname, join } from "node:path";
 import { toType } from "../../../protocol/command-text.ts";
@@ -31,7 +31,6 @@ import {
   formatOf,
   LIST,
   listText,
-  lockFolder,
   type NextBackup,
   readList,
   stampOf,
@@ -46,6 +45,7 @@ import { formatSize } from "../../system/sizes.ts";
 import { keepAside, mayBeLost } from "./folder-aside.ts";
 import { FolderImage } from "./folder-image.ts";
 import { dropLayers, keepLayer } from "./folder-layers.ts";
+import { LOCK_FILE, lockFolder } from "./folder-lock.ts";
 import { type Scrubbed, type ScrubOptions, scrubFolder } from "./folder-scrub.ts";
 
 /** This file holds the space for the next `backup.json`, so that a full file system cannot prevent writing it. */
@@ -92,16 +92,25 @@ export class BackupFolder {
    */
   static async open(path: string): Promise<BackupFolder> {
     try {
-      // Check first: a recursive `mkdir` reports a read-only file system as a missing folder.
-      accessSync(nearestExisting(path), constants.W_OK);
-      await mkdir(path, { recursive: true, mode: 0o700 });
+      await mkdir(path, { mode: 0o700 }).catch((error: unknown) => {
+        if (errnoOf(error) !== "EEXIST") throw error;
+      });
     } catch (error) {
       const [reason, remedy] = systemErrorOf(error) ?? [`it cannot be created (${messageOf(error)})`];
       refuse(path, reason, remedy);
     }
-    const unlock =
-      (await lockFolder(path)) ??
-      refuse(path, "another backup or a restore uses the folder now", "wait until that has finished");
+    const unlock = await lockFolder(path, { writes: true }).catch((error: unknown) => {
+      const [reason, remedy] = systemErrorOf(error) ?? [
+        `its ${LOCK_FILE} cannot be created (${messageOf(error)})`,
+      ];
+      return refuse(path, reason, remedy);
+    });
+    if (unlock === undefined)
+      refuse(
+        path,
+        "another backup or a restore uses the folder now, on this host or another one",
+        "wait until that has finished",
+      );
     const folder = new BackupFolder(path, unlock);
     try {
       await folder.#load();
@@ -461,10 +470,6 @@ export class BackupFolder {
 
 function timeInName({ takenAt = new Date().toISOString() }: BackupList): string {
   return takenAt.replaceAll(/[^\dT]/g, "").slice(0, 15);
-}
-
-function nearestExisting(path: string): string {
-  return existsSync(path) ? path : nearestExisting(dirname(path));
 }
 
 function imagesOf({ vbds }: Backup): (Backup["vbds"][number] & { file: string })[] {

@@ -4,9 +4,10 @@ import { readdirSync, statSync } from "node:fs";
 import { toType } from "../../../protocol/command-text.ts";
 import { messageOf } from "../../../protocol/errors.ts";
 import type { ReadPace } from "../../../storage/blocks/layer-file.ts";
-import { doubtedTexts, examineList, LIST, lockFolder } from "../../data/backup/backup-list.ts";
+import { doubtedTexts, examineList, LIST } from "../../data/backup/backup-list.ts";
 import { checkFolder, damageTexts, type FileCheck } from "../../data/backup/folder-check.ts";
 import { NodeError } from "../../errors/errors.ts";
+import { isFolderLocked } from "./folder-lock.ts";
 import { sampleOf } from "./slices.ts";
 
 /** `ok`: all data has checksums, and nothing that was read is damaged. `isComplete`: all data was checked. */
@@ -80,9 +81,10 @@ export async function reportOn(
   }
 }
 
-/** The lock shows only this host's backups, so also compare the list. */
+/** A backup may have ended since, so also compare the list. */
 async function mayHaveChanged(folder: string, list: unknown): Promise<boolean> {
-  const unlock = await lockFolder(folder);
-  unlock?.();
-  return unlock === undefined || JSON.stringify((await examineList(folder)).list) !== JSON.stringify(list);
+  return (
+    (await isFolderLocked(folder)) ||
+    JSON.stringify((await examineList(folder)).list) !== JSON.stringify(list)
+  );
 }

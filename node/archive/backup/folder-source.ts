@@ -17,7 +17,6 @@ import {
   formatOf,
   LIST,
   listProblemOf,
-  lockFolder,
   stampOf,
 } from "../../data/backup/backup-list.ts";
 import {
@@ -44,6 +43,8 @@ export type FolderSource = RestoreSource & {
   refuseDamaged(): Promise<void>;
 };
 
+import { lockFolder } from "./folder-lock.ts";
+
 const OTHER_BACKUP = "restore another backup";
 
 /** Opens the folder, and locks it against backups until `later` closes it. Throws RESTORE_FOLDER. */
@@ -67,7 +68,7 @@ async function open(folder: string, later: CloseLater, options: FolderOptions): 
     refuse(folder, "the folder does not exist", "check the name, and that its disk is mounted");
   if (!statSync(folder).isDirectory()) refuse(folder, "it is not a folder", nameIt);
   const unlock =
-    (await lockFolder(folder)) ??
+    (await lockFolder(folder, { writes: false })) ??
     refuse(folder, "a backup or another restore uses the folder now", "wait until that has finished");
   later({ close: unlock });
   const examined = await examineList(folder);

@@ -20,6 +20,10 @@ export async function readLibvirtDomain(
   libvirt = new Libvirt(configuredPath(defaultDataDir(), "libvirt", "socketFolder")),
 ): Promise<CreateParams> {
   const { uuid, name: found } = await findDomain(libvirt, domain);
+  if (name !== undefined && name !== found && (await libvirt.domains()).some((other) => other.name === name))
+    throw new UsageError(
+      `libvirt has another VM called ${name}, so ${found} cannot get that name. To register both, type ${toType`sojourn create --from-libvirt ${found}`} and ${toType`sojourn create --from-libvirt ${name}`}`,
+    );
   if (name === undefined && !isPlainName(found))
     throw new UsageError(
       `Sojourn's names begin with a letter or digit, and have only letters, digits, ".", "_" and "-". ` +

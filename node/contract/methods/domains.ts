@@ -41,7 +41,7 @@ const vbdSizeBytes = sizeBytes.max(
  * A disk of a new VM. `sizeBytes` alone: a new, empty disk. `path`: this file or device becomes the disk and is not
  * copied. `image`: a new disk that starts as a copy of this file and has at least `sizeBytes`. `flatten`: `image` may
  * be in a format such as qcow2; the copy gets what a guest would see in it. `overwrite`: the test guest (`wasm`) may
- * write to `path`; otherwise it only reads it.
+ * write to `path`, or to the copy of `image`; otherwise it only reads it.
  */
 const vbd = z
   .strictObject({
@@ -52,7 +52,10 @@ const vbd = z
     flatten: z.boolean().exactOptional(),
     overwrite: z.boolean().exactOptional(),
   })
-  .refine((value) => value.overwrite !== true || value.path !== undefined, "only a path can be overwritten")
+  .refine(
+    (value) => value.overwrite !== true || (value.path ?? value.image) !== undefined,
+    "only a path or an image's copy can be overwritten",
+  )
   .refine((value) => value.flatten !== true || value.image !== undefined, "only an image can be flattened")
   .refine(
     (value) => value.sizeBytes !== undefined || value.path !== undefined || value.image !== undefined,

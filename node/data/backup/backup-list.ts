@@ -4,10 +4,8 @@
  */
 
 import { hash } from "node:crypto";
-import { once } from "node:events";
 import { existsSync, statSync } from "node:fs";
 import { rm, stat } from "node:fs/promises";
-import { createServer } from "node:net";
 import { join } from "node:path";
 import { z } from "zod";
 import { BLOCK_SIZE_BYTES } from "../../../protocol/units.ts";
@@ -206,17 +204,4 @@ export function stampOf(path: string): string | undefined {
 
 export function formatOf(file: string): "raw" | "qcow2" {
   return file.endsWith(".qcow2") ? "qcow2" : "raw";
-}
-
-/**
- * Keeps other backups and restores out of the folder. Returns a function that unlocks it; undefined if it is in use.
- */
-export async function lockFolder(folder: string): Promise<(() => void) | undefined> {
-  // Lock with an abstract unix socket, which the kernel releases however this process ends.
-  const { dev, ino } = statSync(folder);
-  const lock = createServer().listen(`\0sojourn-backup-${dev}-${ino}`).unref();
-  return once(lock, "listening").then(
-    () => () => void lock.close(),
-    () => undefined,
-  );
 }

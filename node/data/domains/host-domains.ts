@@ -225,7 +225,7 @@ export class HostDomains {
     let renamed: { name: string; path: string }[] = [];
     try {
       const mayBeOpen = hypervisor.adoption?.adopts(params.config) ?? false;
-      const qcow2 = qcow2Among(params.vbds, { hypervisor, config: params.config });
+      const qcow2 = await qcow2Among(params.vbds, { hypervisor, config: params.config });
       const knowsFormats = hypervisor.manager !== undefined;
       const overlays = await this.layers.examine(params, imagesAmong(params.vbds, qcow2));
       const made = {

@@ -256,6 +256,21 @@ describe("when a user asks for the status", () => {
       "Large packets from alpha to 10.0.0.9 get lost on the way",
     ],
     [
+      "BACKUP_FAILED",
+      true,
+      {
+        backups: [
+          {
+            domain: domainRow.id,
+            name: "web",
+            isOverdue: false,
+            failure: { at: "2026-01-02T03:04:05Z", hostName: "alpha", reason: "no space" },
+          },
+        ],
+      },
+      "The backup of web on alpha failed",
+    ],
+    [
       "DISK_NEARLY_FULL",
       false,
       { disk: { freeBytes: 4, sizeBytes: 100 } },

@@ -11,6 +11,7 @@ describe("with `sojourn create`", () => {
   async function created(args: readonly string[], cwd?: string): Promise<Api["create"]["params"]> {
     const seen: Api["create"]["params"][] = [];
     await using daemon = await startTestDaemon({
+      info: () => ({ ...hostInfo, hypervisors: ["wasm", "qemu"] }),
       create: (params) => {
         seen.push(params);
         return { domain: "id-1", name: params.name, state: "running" };
@@ -49,29 +50,37 @@ describe("with `sojourn create`", () => {
     });
   });
 
-  test("a test guest that is made of an image says what it does with it, unless it was asked for", async () => {
+  test("an image gets the host's hypervisor, unless a test guest is asked for", async () => {
     for (const image of [
       ["--image", "/srv/web.qcow2"],
       ["--disk", "root=copy:/srv/web.qcow2"],
     ]) {
-      await created(["web", ...image]);
-      expect(printed).toContain("--hypervisor qemu");
+      const args = ["web", "--memory", "1GiB", ...image];
+      expect(await created(args)).toMatchObject({ hypervisor: "qemu" });
+      const vbd = { name: "root", image: "/srv/web.qcow2" };
       for (const wanted of [
         ["--hypervisor", "wasm"],
         ["--workload", "web"],
-      ]) {
-        await created(["web", ...image, ...wanted]);
-        expect(printed).toBe("");
-      }
+      ])
+        expect(await created([...args, ...wanted])).toEqual(
+          expect.objectContaining({ hypervisor: "wasm", vbds: [vbd] }),
+        );
+      expect((await created([...args, "--overwrite-disks"])).vbds).toEqual([{ ...vbd, overwrite: true }]);
+      expect(printed).toBe("");
     }
-    await created(["web", "--disk", "root=1GiB"]);
-    expect(printed).toBe("");
   });
-
   test("`--flatten` asks for a flat copy of an image, and is refused without an image", async () => {
     const params = await created(["web", "--memory", "64MiB", "--image", "/srv/web.qcow2", "--flatten"]);
     expect(params.vbds).toEqual([{ name: "root", image: "/srv/web.qcow2", flatten: true }]);
-    const seed = await created(["web", "--disk", "root=1GiB", "--disk", "seed=copy:/srv/seed.iso"]);
+    const seed = await created([
+      "web",
+      "--memory",
+      "1GiB",
+      "--disk",
+      "root=1GiB",
+      "--disk",
+      "seed=copy:/srv/seed.iso",
+    ]);
     expect(seed.vbds[1]).toEqual({ name: "seed", image: "/srv/seed.iso" });
     const other = await created([
       "web",
@@ -79,6 +88,8 @@ describe("with `sojourn create`", () => {
       "root=1GiB",
       "--disk",
       "data=copy:/srv/d.vmdk",
+      "--memory",
+      "1GiB",
       "--flatten",
     ]);
     expect(other.vbds[1]).toEqual({ name: "data", image: "/srv/d.vmdk", flatten: true });

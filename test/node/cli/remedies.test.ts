@@ -63,7 +63,7 @@ test("the commands in getting-started.md can be pasted as they are, and are thos
   }
 });
 
-test("a message or a page that makes a domain of an image names the hypervisor, or it would be a test guest", () => {
+test("a message or a page that makes a domain of an image names the hypervisor, because a host may have several", () => {
   const ofImages = advice.filter(
     ({ command, options }) => command === "create" && options.includes("--image"),
   );

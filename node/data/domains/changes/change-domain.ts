@@ -145,7 +145,7 @@ async function changeMachine(
   const note = (text: string): void => void notes.push(text);
   const qcow2 = [
     ...changes.kept.filter(({ vbd }) => qcow2Names(record).includes(vbd.name)).map((kept) => kept.name),
-    ...qcow2Among(changes.added, { hypervisor, config: record.config }),
+    ...(await qcow2Among(changes.added, { hypervisor, config: record.config })),
   ];
   const settings = configAfter({ ...record, name, memoryBytes }, { hypervisor, machine, changes, note });
   const overlays = await domains.layers.examine(record, imagesAmong(changes.added, qcow2));

@@ -13,6 +13,7 @@ import { nodeOfPath } from "../../../../storage/files/file-identity.ts";
 import { sizeOfPath } from "../../../../storage/files/path-size.ts";
 import type { VbdRecord } from "../../../../storage/metadata/records.ts";
 import type { HostPaths } from "../../../config/host-paths.ts";
+import { refuseFleeting } from "../../../config/typed-paths.ts";
 import type { VbdRequest } from "../../../contract/api.ts";
 import { usage } from "../../../errors/errors.ts";
 import type { Hypervisor } from "../../../hypervisors/hypervisor.ts";
@@ -40,11 +41,18 @@ export type NewVbdDeps = {
   note?(text: string): void;
 };
 
-/** Returns the names of the requested disks that are existing qcow2 images, if the VM can have such disks. */
-export function qcow2Among(
+/**
+ * Returns the names of the requested disks that are existing qcow2 images, if the VM can have such disks. Call this before
+ * anything else opens the requested files: it throws FILE_UNUSABLE for a pipe, which would block the whole process.
+ */
+export async function qcow2Among(
   requests: readonly VbdRequest[],
   { hypervisor, config }: { hypervisor: Hypervisor; config: string },
-): string[] {
+): Promise<string[]> {
+  for (const file of requests.flatMap(({ path, image }) => path ?? image ?? [])) {
+    if (!isAbsolute(file)) throw usage(`${file} has to be an absolute path`);
+    await refuseFleeting(file);
+  }
   if (!hypervisor.takesQcow2(config)) return [];
   // For a libvirt domain, take the disks' formats from its settings, not from the files' headers.
   if (hypervisor.manager !== undefined) return [...qcow2Names({ config })];
@@ -57,8 +65,8 @@ export function imagesAmong(
   requests: readonly VbdRequest[],
   qcow2: readonly string[],
 ): { name: string; path: string }[] {
-  return requests.flatMap(({ name, path = "" }) =>
-    qcow2.includes(name) && isAbsolute(path) ? { name, path } : [],
+  return requests.flatMap(({ name, path }) =>
+    qcow2.includes(name) && path !== undefined ? { name, path } : [],
   );
 }
 
@@ -87,7 +95,6 @@ async function newVbd(
   const file = path ?? paths.vbdFile(domain, name);
   let origin: string | undefined;
   if (path !== undefined) {
-    if (!isAbsolute(path)) throw usage(`${path} has to be an absolute path`);
     if (!existsSync(path)) throw usage(`there is no ${path}`);
     if (!mayBeOpen) await refuseOpenElsewhere(path, { isNew: true });
     const sizeOf = overlays.some(({ image }) => image.disk === name) ? overlaySizeOf : qcow2SizeOf;

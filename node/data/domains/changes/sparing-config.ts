@@ -1,4 +1,4 @@
-/** Keeps a test guest from writing to a file or device that existed before, unless the request allows it. */
+/** Keeps a test guest from writing to an existing disk or to the copy of an image, unless the request allows it. */
 
 import type { CreateParams } from "../../../contract/api.ts";
 import type { Hypervisor } from "../../../hypervisors/hypervisor.ts";
@@ -10,12 +10,12 @@ export function sparingConfig(
   { vbds, config }: Pick<CreateParams, "vbds" | "config">,
   { hypervisor, note }: { hypervisor: Hypervisor; note: (text: string) => void },
 ): string {
-  const spared = vbds.filter(({ path, overwrite = false }) => path !== undefined && !overwrite);
+  const spared = vbds.filter(({ path, image, overwrite }) => (path ?? image) !== undefined && !overwrite);
   if (hypervisor.selfCheck === undefined || spared.length === 0) return config;
-  for (const { name, path } of spared)
-    note(
-      `disk ${name} is ${path}, which was there before: the test guest reads it, and does not write to it`,
-    );
+  for (const { name, path, image } of spared) {
+    const what = path === undefined ? `a copy of ${image}` : `${path}, which was there before`;
+    note(`disk ${name} is ${what}: the test guest reads it, and does not write to it`);
+  }
   return hypervisor.selfCheck.sparing(
     config,
     spared.map(({ name }) => name),

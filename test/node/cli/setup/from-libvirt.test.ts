@@ -27,6 +27,17 @@ test("a domain is found by its name or its UUID", async () => {
     });
 });
 
+test("a domain does not get the name of another one of libvirt", async () => {
+  const list = host.answer("list");
+  host.put("answers/list", `${list.trimEnd()}\n11111111-289d-4640-813c-98c76c2096a4 dns1\n`);
+  await expect(readLibvirtDomain("web", "dns1", host.libvirt)).rejects.toThrow(
+    "libvirt has another VM called dns1",
+  );
+  for (const name of ["web", "shop"])
+    expect(await readLibvirtDomain("web", name, host.libvirt)).toMatchObject({ name });
+  host.put("answers/list", list);
+});
+
 test("on a host without libvirt, the message says where to type the command", async () => {
   await expect(readLibvirtDomain("web", undefined, new Libvirt(join(folder, "none")))).rejects.toThrow(
     /^libvirt does not run on this host.*type this on the host where libvirt runs the VM/,

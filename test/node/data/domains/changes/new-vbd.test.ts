@@ -14,7 +14,9 @@ import { join } from "node:path";
 import { afterEach, beforeEach, expect, test } from "vitest";
 import { type HostPaths, hostPaths, makeDomainFolder } from "../../../../../node/config/host-paths.ts";
 import type { VbdRequest } from "../../../../../node/contract/api.ts";
-import { newVbds } from "../../../../../node/data/domains/changes/new-vbd.ts";
+import { newVbds, qcow2Among } from "../../../../../node/data/domains/changes/new-vbd.ts";
+import { sparingConfig } from "../../../../../node/data/domains/changes/sparing-config.ts";
+import { WasmHypervisor } from "../../../../../node/test-guest/wasm-hypervisor.ts";
 import type { VbdRecord } from "../../../../../storage/metadata/records.ts";
 import { isInstalled } from "../../../../../testnet/harness/is-installed.ts";
 
@@ -33,6 +35,31 @@ function make(...vbds: VbdRequest[]): Promise<VbdRecord[]> {
   const note = (text: string): void => void notes.push(text);
   return newVbds(vbds, { domain: DOMAIN, paths, mayBeOpen: false, note });
 }
+
+test("a pipe, and a path that means another file in the daemon, are refused before anything opens them", async () => {
+  const pipe = join(paths.dataDir, "pipe");
+  execFileSync("mkfifo", [pipe]);
+  const vm = { hypervisor: new WasmHypervisor({ runDir: paths.runDir }), config: "{}" };
+  for (const [file, reason] of [
+    [pipe, "it is a pipe"],
+    ["/dev/fd/3", "another file in each process"],
+    ["disk.raw", "absolute"],
+  ] as const)
+    for (const request of [{ path: file }, { image: file }])
+      await expect(qcow2Among([{ name: "root", ...request }], vm)).rejects.toThrow(reason);
+});
+
+test("a test guest writes to the copy of an image only if that is allowed", () => {
+  const vbds = [
+    { name: "root", image: "/a.raw" },
+    { name: "data", image: "/b.raw", overwrite: true },
+    { name: "new", sizeBytes: 4096 },
+  ];
+  const hypervisor = new WasmHypervisor({ runDir: paths.runDir });
+  const config = sparingConfig({ vbds, config: "{}" }, { hypervisor, note: (text) => notes.push(text) });
+  expect(JSON.parse(config).imageVbds).toEqual(["root"]);
+  expect(notes).toEqual([expect.stringContaining("a copy of /a.raw")]);
+});
 
 test("an image is extended to the size of the new vbd, and never cut", async () => {
   const image = join(paths.dataDir, "image.raw");
