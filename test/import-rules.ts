@@ -67,6 +67,7 @@ export const CLI_MAY_IMPORT = [
   "protocol/labels.ts",
   "node/config/service-folder.ts",
   "node/config/socket-path.ts",
+  "node/config/typed-paths.ts",
   "node/errors/control-errors.ts",
   "node/errors/daemon-start.ts",
   "node/errors/errors.ts",

@@ -32,8 +32,7 @@ export function formatProgress(progress: Progress): string {
   // In these phases the hosts compare their data, so the amount to send is not known yet.
   if (phase === "negotiating" || phase === "reconciling")
     return `finding out what to send${progress.connected ? "" : ", link down"}`;
-  // Daemons of earlier versions report only how long the disk will take (`etaSeconds`). Ignore this value while the
-  // speed is not known yet: these daemons then divide by almost nothing, and the result is useless.
+  // Without a forecast, only the disk's time is known (`etaSeconds`). It means nothing until there is a speed.
   const diskSeconds =
     rateBytesPerSecond > 0 && progress.remainingBlocks > 0 ? progress.etaSeconds : undefined;
   const leftSeconds = progress.leftSeconds ?? diskSeconds;

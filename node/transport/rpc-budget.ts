@@ -18,7 +18,7 @@ export type RpcLimits = {
 
 export const RPC_LIMITS: RpcLimits = {
   // Large enough for the largest message of an honest peer, which is an answer to a request for missing messages
-  // (IWANT). A host of Sojourn's first release sends such an answer in one piece. It has at most the size of the
+  // (IWANT). In one piece, it has at most the size of the
   // sender's queue (4 MiB) and of one window.
   rpcSizeMax: 5 << 20,
   // Large enough for the time after a power cut, when about a hundred hosts publish all their VMs at once.

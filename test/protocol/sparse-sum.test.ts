@@ -136,7 +136,7 @@ describe("a frame with a sparse sum", () => {
     expect(() => decode(frame)).toThrow("unknown flags");
   });
 
-  it("can be given a complete checksum: it is then the frame for an older host", () => {
+  it("can be given a complete checksum", () => {
     const [frame] = framesOf(memory, true);
     codec.sumWholly(frame!);
     expect(frame!.equals(framesOf(memory, false)[0]!)).toBe(true);

@@ -1,6 +1,6 @@
 /**
  * Asks whether the cluster has excluded this host, and so may have restored its VMs (OWNERSHIP.md §15.10). Members say
- * so in the handshake. Those of 0.5.0 and earlier only end each connection after it, so that counts too.
+ * so in the handshake. While eight secrets are valid, they only end each connection after it, so that counts too.
  */
 
 import { NodeError } from "../../errors/errors.ts";

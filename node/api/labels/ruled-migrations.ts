@@ -83,7 +83,7 @@ export async function isReturn(deps: ApiDeps, peer: string, params: unknown): Pr
   if (!isPlain || options.ifBusy?.includes("restart") || hostCalled(deps, to).host !== peer) return false;
   const isHome = (): boolean => homeAt(deps.labels.ofDomain(domain, deps.self), peer) !== undefined;
   await deps.labels.follow(domain);
-  // If the VM has just come from a host of an earlier version, only its ownership history leads to its record.
+  // If the VM's last host has published no record of it, only its ownership history leads to its record.
   if (!isHome()) await deps.recovery.knowCustody(domain);
   return isHome();
 }

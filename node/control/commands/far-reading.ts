@@ -15,7 +15,7 @@ import { NodeError } from "../../errors/errors.ts";
 import type { Network } from "../../transport/network.ts";
 import { Allowance } from "../peers/allowance.ts";
 import type { Links } from "../peers/links.ts";
-import { answerOn, askHost, HostRefusal } from "../peers/request.ts";
+import { answerOn, askHost } from "../peers/request.ts";
 import { knownPart } from "./command-sender.ts";
 import { ErrorBody } from "./frames.ts";
 
@@ -64,16 +64,6 @@ export function isShort(row: unknown): boolean {
   return JSON.stringify(row).length <= ROW_LENGTH_MAX;
 }
 
-/** Thrown if the other host runs an earlier version, which does not answer such requests. */
-export class TellsNothing extends Error {
-  override readonly name = "TellsNothing";
-}
-
-/** Whether this error of `FarReader.read` means that the other host's version lacks the method. */
-export function isUnknownThere(error: unknown): boolean {
-  return error instanceof TellsNothing || (error as Error).cause instanceof HostRefusal;
-}
-
 /**
  * The first `status` after a start asks every host. Hundreds of handshakes at once would all time out, and would delay
  * this host's probes and leases.
@@ -91,7 +81,7 @@ export class FarReader {
   }
 
   /**
-   * Returns the result of the other host's method. Throws the other host's error, TellsNothing, PEER_MISBEHAVED or
+   * Returns the result of the other host's method. Throws the other host's error, PEER_MISBEHAVED or
    * PEER_UNREACHABLE.
    */
   async read<M extends ReadableMethod>(
@@ -112,7 +102,6 @@ export class FarReader {
       question,
       AbortSignal.timeout(timeoutMs),
     ).catch((error: unknown) => {
-      if ((error as { code?: string }).code === "NETWORK_NO_PROTOCOL") throw new TellsNothing();
       throw new NodeError(
         "PEER_UNREACHABLE",
         { host: nameOf(host), reason: messageOf(error) },

@@ -236,7 +236,7 @@ function waysToData(
   const own = facts?.dataAddresses ?? dataListed;
   const [best] = own;
   if (best === undefined) return [nowhere(host)];
-  // Hosts of earlier versions keep announcing the data addresses of their start. So also try the data port
+  // The known data addresses may be from before the host's address changed. So also try the data port
   // at those addresses where the host takes control messages now.
   const ips = new Set(own.map(ipOf));
   const port = portOf(best);

@@ -12,7 +12,7 @@ test.each(["00:16:3E:0A:00:01", "00-16-3e-0a-00-01", " 00:16:3e:0a:00:01 "])(
     const qemu = JSON.stringify({ nics: [{ mac, backend: { type: "user" } }], append: `"mac": "${mac}"` });
     expect(parseXenConfig(xen).vifs[0]?.mac).toBe(plain);
     expect(parseQemuConfig(qemu).nics[0]?.mac).toBe(plain);
-    // `create` stores the plain form, because a host with an earlier version knows no other.
+    // `create` stores the plain form.
     const common = { name: "a", hypervisor: "xen", memoryBytes: 1, vbds: [] };
     const stored = (config: string): unknown =>
       JSON.parse(METHODS.create.params.parse({ ...common, config }).config);

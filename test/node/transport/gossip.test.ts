@@ -195,7 +195,7 @@ it("gossip resumes after only its stream broke and the connection stayed open", 
   await Promise.all([reaches(one, [other]), reaches(other, [one])]);
 });
 
-it("a host that was away accepts one large answer with all missed messages, as the first release sends it", async () => {
+it("a host that was away accepts one large answer with all missed messages", async () => {
   const [one, other] = (await met(2)) as [Gossiper, Gossiper];
   await reaches(one, [other]);
   const author = await generateKeyPair("Ed25519");

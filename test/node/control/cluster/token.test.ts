@@ -16,7 +16,7 @@ test("a token reads back as it was made, and has only characters that a shell le
   expect(parseToken(`  ${text}\n`)).toEqual(token);
 });
 
-test("only a token with relays has version 2, which earlier versions cannot read", () => {
+test("only a token with relays has version 2", () => {
   const relayed = {
     ...token,
     addresses: [],

@@ -4,7 +4,7 @@ import { expect, test } from "vitest";
 import { Dispatcher } from "../../../../node/api/dispatch.ts";
 import { VmsInUse } from "../../../../node/api/drain/vms-in-use.ts";
 import type { ApiHandlers, ReadableMethod } from "../../../../node/contract/api.ts";
-import { answerReading, FarReader, TellsNothing } from "../../../../node/control/commands/far-reading.ts";
+import { answerReading, FarReader } from "../../../../node/control/commands/far-reading.ts";
 import { NodeError } from "../../../../node/errors/errors.ts";
 import { NO_LOG } from "../../../../node/system/log.ts";
 import { handlersOf } from "../../api/test-daemon.ts";
@@ -13,14 +13,14 @@ import { MemoryHub } from "../../transport/memory-network.ts";
 const TIMEOUT_MS = 10_000;
 
 /** Starts beta, which has these handlers, and returns how alpha asks it. */
-async function askBeta(handlers: Partial<ApiHandlers>, { isOld = false } = {}) {
+async function askBeta(handlers: Partial<ApiHandlers>) {
   const hub = new MemoryHub();
   const [alpha, beta] = [hub.join("alpha"), hub.join("beta")];
   const audited: unknown[] = [];
   const audit = { begin: (asked: object) => () => void audited.push(asked) };
   const dispatcher = new Dispatcher({ handlers: handlersOf(handlers), log: NO_LOG, audit });
   const signal = new AbortController().signal;
-  if (!isOld) await answerReading(beta, { dispatcher, nameOf: (host) => host, signal });
+  await answerReading(beta, { dispatcher, nameOf: (host) => host, signal });
   await Promise.all([alpha.start(), beta.start()]);
   const connection = await alpha.dial("/memory/beta/p2p/beta");
   const reader = new FarReader({
@@ -76,11 +76,6 @@ test("a host gets fewer plans than other answers, because all hosts are asked fo
   const answered = answers.filter(({ status }) => status === "fulfilled").length;
   expect(answered).toBeGreaterThanOrEqual(20);
   expect(answered).toBeLessThan(50);
-});
-
-test("a host of an earlier version tells nothing, and that is no failure of the network", async () => {
-  const { read } = await askBeta({}, { isOld: true });
-  await expect(read("events")).rejects.toThrow(TellsNothing);
 });
 
 test("a lost answer does not mean that no backup runs there", async () => {

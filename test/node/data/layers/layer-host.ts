@@ -80,7 +80,7 @@ export class LayerHost {
     return { self: this.#name, hostName: this.#name, paths, metadata, room: this.#room, log: NO_LOG, link };
   }
 
-  /** Lets the host receive layers. Without this, it is like one of an earlier version. */
+  /** Lets the host receive layers. */
   serve(): Promise<void> {
     const domains = {
       ...withGate(this.#deps).domains,

@@ -33,7 +33,7 @@ afterEach(async () => {
   for (const lanes of used.splice(0)) await expect.poll(() => lanes.count).toBe(0);
 });
 
-/** `far` is null for a host of an earlier version. */
+/** `far` is null for a host without lanes. */
 async function twoHosts(near: LanePolicy, far: LanePolicy | null = near, stallTimeoutMs = 60_000) {
   const faults = new FaultPoints({ enabled: true });
   const start = async (policy: LanePolicy | null) => {
@@ -185,7 +185,7 @@ test("a lane is replaced before its key has encrypted too much", async () => {
 });
 
 test.each([
-  { peer: "has an earlier version", far: null },
+  { peer: "takes no lanes", far: null },
   { peer: "has no room for lanes", far: forced(0) },
 ])("frames stay on the stream if the peer $peer", async ({ far }) => {
   const { sender, pass } = await (await twoHosts(forced(2), far)).open();
