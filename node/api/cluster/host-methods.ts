@@ -8,7 +8,7 @@ import type { ApiDeps } from "../deps.ts";
 /** How many entries of the audit log `audit` returns if the user does not say. */
 const LAST_CHANGES = 50;
 
-type Methods = "info" | "audit" | "arm-fault" | "stop-daemon" | "host-stopping";
+type Methods = "info" | "audit" | "arm-fault" | "send-points" | "stop-daemon" | "host-stopping";
 
 export function hostHandlers(deps: ApiDeps): Pick<ApiHandlers, Methods> {
   return {
@@ -17,6 +17,12 @@ export function hostHandlers(deps: ApiDeps): Pick<ApiHandlers, Methods> {
     "arm-fault": async ({ point, action }) => {
       await deps.data().armFault(action === "" ? point : `${point}:${action}`);
       return { armed: true };
+    },
+    "send-points": async ({ domain }) => {
+      const { replication } = deps.data();
+      for (const host of await replication.replicaHosts(domain))
+        await replication.copyAhead(domain, { host, name: deps.peers.nameOf(host) });
+      return {};
     },
     "host-stopping": (_, { signal }) => {
       deps.shutdown.lastsUntil(signal);

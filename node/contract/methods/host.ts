@@ -30,6 +30,12 @@ export const hostMethods = {
     result: z.strictObject({ armed: z.literal(true) }),
     audited: ["point", "action"],
   }),
+  /** Tests only: sends a recovery point to each host that has a schedule, without waiting for its interval. */
+  "send-points": method({
+    params: z.strictObject({ domain: reference }),
+    result: z.strictObject({}),
+    audited: [],
+  }),
   "stop-daemon": method({
     params: noParams,
     result: z.strictObject({ stopping: z.literal(true) }),

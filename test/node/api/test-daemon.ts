@@ -107,6 +107,7 @@ const METHODS: { [M in ApiMethod]: true } = {
   audit: true,
   map: true,
   "arm-fault": true,
+  "send-points": true,
   "stop-daemon": true,
   "host-stopping": true,
   status: true,
