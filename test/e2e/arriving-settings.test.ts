@@ -58,25 +58,19 @@ describe.skipIf(!CAN_RUN_QEMU)("if the destination cannot take a domain's settin
     expect(reason).toContain(`"arguments" names ${image}, which beta does not have`);
   });
 
+  // This test is the last one, because it changes beta's settings.
   test("a domain is refused before anything is copied if the destination forbids its arguments, or has no QEMU", async () => {
     const path = join(stage.beta.dataDir, "config.json");
     const before = await readFile(path, "utf8");
     await writeFile(path, JSON.stringify({ ...JSON.parse(before), qemu: { executable: "no-qemu" } }));
-    await stage.beta.stop();
-    await stage.beta.start();
-    try {
-      const forbidden = await refusedBy({ arguments: ["-device", "virtio-rng-pci"] });
-      expect(forbidden.cause).toBe("DOMAIN_SPEC");
-      expect(forbidden.reason).toContain(
-        'beta does not accept extra QEMU "arguments"; `qemu.extraArguments` in beta\'s config.json',
-      );
-      const impossible = await refusedBy({});
-      expect(impossible.cause).toBe("HYPERVISOR_FAILED");
-      expect(impossible.reason).toMatch(/no-qemu cannot be run.*; set qemu.executable on beta$/s);
-    } finally {
-      await writeFile(path, before);
-      await stage.beta.stop();
-      await stage.beta.start();
-    }
+    await stage.beta.restart();
+    const forbidden = await refusedBy({ arguments: ["-device", "virtio-rng-pci"] });
+    expect(forbidden.cause).toBe("DOMAIN_SPEC");
+    expect(forbidden.reason).toContain(
+      'beta does not accept extra QEMU "arguments"; `qemu.extraArguments` in beta\'s config.json',
+    );
+    const impossible = await refusedBy({});
+    expect(impossible.cause).toBe("HYPERVISOR_FAILED");
+    expect(impossible.reason).toMatch(/no-qemu cannot be run.*; set qemu.executable on beta$/s);
   });
 });

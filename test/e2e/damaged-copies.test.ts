@@ -3,39 +3,41 @@
 import { randomBytes } from "node:crypto";
 import { readdirSync, readFileSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
-import { expect, onTestFinished, test } from "vitest";
+import { expect, test } from "vitest";
 import { hostPaths } from "../../node/config/host-paths.ts";
 import type { CopyCheck } from "../../node/contract/api.ts";
 import { renewedIdentity } from "../../node/data/check/own-writes.ts";
-import { fencingFolder } from "../../node/data/leases/fencing-launch.ts";
 import { LevelMetadata } from "../../storage/metadata/metadata.ts";
-import { Cluster, type ClusterHost } from "../../testnet/harness/cluster.ts";
-import { killQuietly, processesOf } from "../../testnet/harness/processes.ts";
+import type { Cluster, ClusterHost } from "../../testnet/harness/cluster.ts";
 import { until } from "../../testnet/harness/waiting.ts";
-import { removeFuse } from "../../testnet/labs/failover/fuses.ts";
 import { QEMU_EXECUTABLE } from "../node/hypervisors/qemu/sector-guest.ts";
 import { flipBit } from "../rot.ts";
-import { refusal, sojourn, sojournJson } from "./hosts.ts";
+import { losePower, refusal, sojourn, sojournJson } from "./hosts.ts";
 import { qemuImg } from "./qcow2-images.ts";
 import { CAN_RUN_QEMU } from "./sector-stage.ts";
+import { shareCluster } from "./shared-cluster.ts";
 
-const domain = "vm";
 const PATIENCE_MS = 400_000;
 const MIB = 2 ** 20;
+
+let cluster: Cluster;
+let alpha: ClusterHost;
+let beta: ClusterHost;
+let gamma: ClusterHost;
+let domain: string;
+
+const config = { qemu: { executable: QEMU_EXECUTABLE, acceleration: "tcg" }, restart: { afterBootMs: 0 } };
+shareCluster({ names: ["alpha", "beta", "gamma"], config }, (started, name) => {
+  [cluster, domain] = [started, name];
+  [alpha, beta, gamma] = cluster.hosts as [ClusterHost, ClusterHost, ClusterHost];
+});
 
 /** A VM on alpha, whose guest leaves its disk of random bytes alone. */
 class Stage {
   readonly contents = randomBytes(16 * MIB).fill(0, 0, 512);
-  cluster!: Cluster;
   #id = "";
 
-  async start(names: string[], hypervisor = "wasm"): Promise<[ClusterHost, ClusterHost, ClusterHost]> {
-    this.cluster = await Cluster.start({
-      names,
-      config: { qemu: { executable: QEMU_EXECUTABLE, acceleration: "tcg" }, restart: { afterBootMs: 0 } },
-    });
-    onTestFinished(() => this.cluster.stop());
-    const alpha = this.cluster.host("alpha");
+  async start(hypervisor = "wasm"): Promise<void> {
     writeFileSync(this.diskOn(alpha), this.contents);
     await sojournJson(
       alpha,
@@ -49,11 +51,12 @@ class Stage {
       `root=${this.diskOn(alpha)}`,
     );
     this.#id = (await alpha.call("show", { domain })).id;
-    return this.cluster.hosts as [ClusterHost, ClusterHost, ClusterHost];
   }
 
   diskOn({ name, dataDir }: ClusterHost): string {
-    return name === "alpha" ? join(dataDir, "..", "disk.raw") : hostPaths(dataDir).vbdFile(this.#id, "root");
+    return name === "alpha"
+      ? join(dataDir, "..", `${domain}.raw`)
+      : hostPaths(dataDir).vbdFile(this.#id, "root");
   }
 
   isSound(host: ClusterHost): boolean {
@@ -70,7 +73,7 @@ class Stage {
     await metadata.journal.commit({ vbds: [{ ...vbd, identity }] });
     await metadata.close();
     await host.start();
-    await this.cluster.formed();
+    await cluster.formed();
   }
 }
 
@@ -84,23 +87,17 @@ async function protect(owner: ClusterHost, { name }: ClusterHost): Promise<void>
 
 function liveFinding(host: ClusterHost): Promise<CopyCheck> {
   return until("the check after the arrival", async () =>
-    (await host.call("checks", {})).find(
+    (await host.call("checks", { domain })).find(
       ({ kind, checkedAt, findings }) => kind === "live" && checkedAt && findings.length > 0,
     ),
   );
-}
-
-async function lose(host: ClusterHost): Promise<void> {
-  await host.kill9();
-  for (const pid of processesOf(host.dataDir)) killQuietly(pid);
-  await removeFuse(fencingFolder(host.dataDir));
 }
 
 test(
   "a move onto a damaged copy: mended after it, before it, during it, and spared by hashes",
   async () => {
     const stage = new Stage();
-    const [alpha, beta] = await stage.start(["alpha", "beta"], CAN_RUN_QEMU ? "qemu" : "wasm");
+    await stage.start(CAN_RUN_QEMU ? "qemu" : "wasm");
     const goBack = () => beta.call("migrate", { domain, to: "alpha" });
     await alpha.call("migrate", { domain, to: "beta" });
     await beta.call("check", { domain });
@@ -128,7 +125,7 @@ test(
       expect.objectContaining({ verdict: "damaged" }),
     );
     await alpha.start();
-    await stage.cluster.formed();
+    await cluster.formed();
     await alpha.call("migrate", { domain, to: "beta" });
     expect(stage.isSound(beta)).toBe(true);
     expect((await beta.call("check", { domain })).copies.filter(({ kind }) => kind === "live")).toMatchObject(
@@ -153,15 +150,17 @@ test.skipIf(!CAN_RUN_QEMU)(
   "a test boot and a backup that meet damage fail, and work after the check; an arrival mends a base image",
   async () => {
     const stage = new Stage();
-    const [alpha, beta] = await stage.start(["alpha", "beta"], "qemu");
-    const inFolder = (name: string): string => join(stage.cluster.folder, name);
+    await stage.start("qemu");
+    const inFolder = (name: string): string => join(cluster.folder, name);
     await protect(alpha, beta);
     // The firmware reads the first sector.
     await stage.rot(beta, 100);
     const tried = await sojourn(beta, "try", domain, "--for", "60s");
     expect([tried.code, tried.stdout + tried.stderr]).toEqual([
       1,
-      expect.stringMatching(/differs from its checksum at byte 0.*`sojourn check vm`/s),
+      expect.stringMatching(
+        new RegExp(`differs from its checksum at byte 0.*\`sojourn check ${domain}\``, "s"),
+      ),
     ]);
     await until("the mend", async () => stage.isSound(beta) || undefined);
 
@@ -201,10 +200,10 @@ test(
   "after the adoption of a damaged replica, the former host keeps its sound block, which is put back",
   async () => {
     const stage = new Stage();
-    const [alpha, beta] = await stage.start(["alpha", "beta"]);
+    await stage.start();
     await protect(alpha, beta);
     await stage.rot(beta, 5 * MIB);
-    await lose(alpha);
+    await losePower(alpha);
     expect(await sojourn(beta, "recover", domain, "--adopt", "--reason", "lost")).toMatchObject({ code: 0 });
     expect(await liveFinding(beta)).toMatchObject({
       verdict: "damaged",
@@ -233,7 +232,7 @@ test(
   "a failover passes over a replica that cannot be mended, and mends the one that it takes",
   async () => {
     const stage = new Stage();
-    const [alpha, beta, gamma] = await stage.start(["alpha", "beta", "gamma"]);
+    await stage.start();
     await protect(alpha, gamma);
     // Only beta's point has this block, so gamma cannot mend it.
     flipBit(stage.diskOn(alpha), 5 * MIB);
@@ -245,7 +244,7 @@ test(
       const { restart } = await alpha.call("show", { domain });
       return (restart?.state === "ready" && restart.voters.every(({ answers }) => answers)) || undefined;
     });
-    await lose(alpha);
+    await losePower(alpha);
     const notice = async () =>
       (await gamma.call("status", {})).wants.find(({ code }) => code === "DOMAIN_RESTARTED");
     const { says } = await until("the failover", notice, { timeoutMs: 120_000 });

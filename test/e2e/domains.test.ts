@@ -1,18 +1,19 @@
 /** Tests operations on domains and their disks between migrations, and requests that a host refuses. */
 
 import { execFile } from "node:child_process";
-import { existsSync, readFileSync, writeFileSync } from "node:fs";
+import { existsSync } from "node:fs";
 import { link, open, readFile, rm, stat, symlink, writeFile } from "node:fs/promises";
 import { join } from "node:path";
 import { promisify } from "node:util";
 import { afterEach, beforeEach, describe, expect, test } from "vitest";
-import { configFile } from "../../node/config/data-folder.ts";
-import type { Purged } from "../../node/contract/api.ts";
+import type { Purged, VbdMap } from "../../node/contract/api.ts";
 import { findOpenElsewhere } from "../../storage/files/file-identity.ts";
 import type { ClusterHost } from "../../testnet/harness/cluster.ts";
+import { editConfig } from "../../testnet/harness/forming.ts";
 import { guestFigures } from "../../testnet/harness/guest.ts";
 import { isRunning, processesOf } from "../../testnet/harness/processes.ts";
 import { until } from "../../testnet/harness/waiting.ts";
+import { variants } from "../seeded.ts";
 import {
   createDomain,
   expectUnharmed,
@@ -56,16 +57,19 @@ describe("if another program writes to a vbd while its domain is off", () => {
     return (await readFile(path)).toString("latin1", VBD_BYTES - 4096, VBD_BYTES - 4096 + TEXT.length);
   }
 
-  const ends: [how: string, end: () => Promise<unknown>, begin?: "start" | "recover"][] = [
-    ["was stopped", () => alpha.call("stop", { domain: name })],
-    [
-      "was destroyed, twice",
-      async () => {
-        await alpha.call("destroy", { domain: name });
-        await writeTo(file);
-        await alpha.call("destroy", { domain: name });
-      },
-    ],
+  type End = [how: string, end: () => Promise<unknown>, begin?: "start" | "recover"];
+  const ends: End[] = [
+    ...variants<End>([
+      [
+        "was destroyed, twice",
+        async () => {
+          await alpha.call("destroy", { domain: name });
+          await writeTo(file);
+          await alpha.call("destroy", { domain: name });
+        },
+      ],
+      ["was stopped", () => alpha.call("stop", { domain: name })],
+    ]),
     ["died, and its daemon noticed nothing", () => killGuest(alpha)],
     ["died, and was recovered", () => killGuest(alpha), "recover"],
     [
@@ -131,6 +135,51 @@ test("nbdinfo can read from the URI in `show` which blocks changed since a gener
   expect(bytes(1)).toBeLessThan(FILL_BYTES);
   await beta.call("destroy", { domain: "changing" });
 });
+
+test("the map of a vbd shows in which generation each block was written, and how much each copy lacks", async () => {
+  await createDomain(alpha, "mapped", { workload: "idle" });
+  const first = await alpha.call("map", { domain: "mapped" });
+  expect(first).toMatchObject({ vbd: "root", sizeBytes: VBD_BYTES, from: 0, to: VBD_BYTES, copies: [] });
+  expect(lanesOf(first)).toEqual([
+    [1, 1],
+    [0, 0],
+  ]);
+  const written = first.lanes[0]!.bytes;
+  expect(written).toBeGreaterThan(0);
+
+  await alpha.call("migrate", { domain: "mapped", to: "beta" });
+  const moved = await beta.call("map", { domain: "mapped", cells: 16 });
+  expect(lanesOf(moved)).toEqual([
+    [2, 2],
+    [1, 1],
+  ]);
+  // The map takes the names of the hosts from the certificate of the move. The certificate is complete only when both
+  // hosts have signed it, which is a moment after the move.
+  const names = async () =>
+    (await beta.call("map", { domain: "mapped" })).lanes.map(({ hostName }) => hostName);
+  await expect.poll(names, { timeout: 30_000 }).toEqual(["beta", "alpha"]);
+  expect(moved.lanes[0]!.bytes + moved.lanes[1]!.bytes).toBeGreaterThanOrEqual(written);
+  expect(moved.copies).toEqual([{ hostName: "alpha", generation: 1, lacksBytes: moved.lanes[0]!.bytes }]);
+  const cells = Buffer.from(moved.lanes[1]!.cells, "base64");
+  expect(cells).toHaveLength(16);
+  expect(cells.some((cell) => cell > 0)).toBe(true);
+
+  const part = await beta.call("map", { domain: "mapped", vbd: "root", from: 4096, to: 12_288 });
+  expect(part).toMatchObject({ from: 4096, to: 12_288, cellBytes: 4096 });
+  await expect(beta.call("map", { domain: "mapped", vbd: "none" })).rejects.toMatchObject({
+    code: "VBD_UNKNOWN",
+  });
+  // Alpha has only a copy, so it asks beta.
+  expect(await alpha.call("map", { domain: "mapped", cells: 16 })).toMatchObject({
+    seenBy: "beta",
+    copies: moved.copies.map(({ hostName }) => ({ hostName })),
+  });
+  await beta.call("destroy", { domain: "mapped" });
+});
+
+function lanesOf({ lanes }: VbdMap): number[][] {
+  return lanes.map(({ first, last }) => [first, last]);
+}
 
 test("a disk file belongs to one domain only, even if it is named by another path", async () => {
   const [first, second, alias] = ["first", "second", "alias"].map((name) => join(cluster.folder, name)) as [
@@ -264,23 +313,14 @@ async function killGuest(host: ClusterHost): Promise<void> {
   await until("the guest is gone", () => (isRunning(guests[0]!) ? undefined : true));
 }
 
+// This test is the last one, because it changes beta's settings.
 test("a domain with more memory than wasm.memoryMaxBytes can be neither created nor received", async () => {
-  const file = configFile(beta.dataDir);
-  const before = readFileSync(file, "utf8");
-  await beta.stop();
-  writeFileSync(file, JSON.stringify({ ...JSON.parse(before), wasm: { memoryMaxBytes: "4MiB" } }));
-  await beta.start();
-  try {
-    await createDomain(alpha, "large");
-    const error = await refusal(alpha, ["migrate", "large", "beta"], "MIGRATION_REFUSED");
-    expect(error).toMatchObject({ detail: { cause: "DOMAIN_SPEC" } });
-    expect(error.message).toContain("wasm.memoryMaxBytes");
-    await expectUnharmed(alpha, "large");
-    const create = createDomain(beta, "large2");
-    await expect(create).rejects.toMatchObject({ code: "DOMAIN_SPEC", exitCode: 2 });
-  } finally {
-    await alpha.call("destroy", { domain: "large" });
-    writeFileSync(file, before);
-    await beta.restart();
-  }
+  await editConfig(beta, { wasm: { memoryMaxBytes: "4MiB" } });
+  await beta.restart();
+  await createDomain(alpha, "large");
+  const error = await refusal(alpha, ["migrate", "large", "beta"], "MIGRATION_REFUSED");
+  expect(error).toMatchObject({ detail: { cause: "DOMAIN_SPEC" } });
+  expect(error.message).toContain("wasm.memoryMaxBytes");
+  await expectUnharmed(alpha, "large");
+  await expect(createDomain(beta, "large2")).rejects.toMatchObject({ code: "DOMAIN_SPEC", exitCode: 2 });
 });

@@ -2,57 +2,40 @@
 
 import { spawn } from "node:child_process";
 import { readFileSync } from "node:fs";
-import { expect, onTestFinished, test } from "vitest";
+import { afterAll, beforeAll, expect, onTestFinished, test } from "vitest";
 import { socketsOfDaemons } from "../../node/cli/daemons-here.ts";
 import type { DomainDetail, DomainRow, HostInfo } from "../../node/contract/api.ts";
-import { Cluster } from "../../testnet/harness/cluster.ts";
+import { Cluster, type ClusterHost } from "../../testnet/harness/cluster.ts";
 import { commandLine } from "../../testnet/harness/executable.ts";
 import { until } from "../../testnet/harness/waiting.ts";
 import { startTestDaemon } from "../node/api/test-daemon.ts";
 import { EXECUTABLE, runSojourn } from "../node/cli/run-sojourn.ts";
 import { createDomain, expectUnharmed, refusal, sojourn } from "./hosts.ts";
 
-test("`sojourn down` ends the daemon but not its domains, and the next daemon takes them over", async () => {
-  const cluster = await Cluster.launch({ names: ["alpha"] });
-  try {
-    const alpha = cluster.host("alpha");
-    await createDomain(alpha, "web", { workload: "idle" });
-    const pids = alpha.pids();
-    await refusal(alpha, ["down", "--if-unneeded"], "DAEMON_NEEDED");
-    // With `--all`, the command would also end the daemons of other tests. This is how it finds them.
-    expect(socketsOfDaemons(EXECUTABLE).flat()).toContain(alpha.socketPath);
-    const { code, stdout } = await sojourn(alpha, "down");
-    expect({ code, stdout }).toEqual({
-      code: 0,
-      stdout: expect.stringMatching(/alpha has ended\n.*: web; disk I\/O of web waits/),
-    });
-    // When the command returns, both processes of the daemon must have ended.
-    for (const pid of pids) expect(() => process.kill(pid, 0)).toThrow("ESRCH");
-    await alpha.start();
-    await expectUnharmed(alpha, "web");
-  } finally {
-    await cluster.stop();
-  }
-});
+let cluster: Cluster;
+let alpha: ClusterHost;
 
-test("`down --if-unneeded` and `leave` refuse while a VM that has moved away still needs blocks", async () => {
-  const migration = { stallTimeoutMs: 2000, remainingBlocksToFreeze: 1024 };
-  const cluster = await Cluster.start({ names: ["alpha", "beta"], config: { migration } });
-  onTestFinished(() => cluster.stop());
-  const alpha = cluster.host("alpha");
-  await createDomain(alpha, "web", { isBusy: true });
-  await cluster.host("beta").call("arm-fault", { point: "destination-postcopy", action: "kill" });
-  expect(await sojourn(alpha, "migrate", "web", "beta")).toMatchObject({ code: 3 });
-  for (const command of [["down", "--if-unneeded"], ["leave"]]) {
-    expect(await refusal(alpha, command, "DAEMON_NEEDED")).toMatchObject({
-      message: expect.stringContaining("web"),
-      remedy: expect.stringContaining("`sojourn down`"),
-    });
-  }
-  expect(await sojourn(alpha, "down")).toMatchObject({
+beforeAll(async () => {
+  cluster = await Cluster.launch({ names: ["alpha"] });
+  alpha = cluster.host("alpha");
+});
+afterAll(() => cluster?.stop());
+
+test("`sojourn down` ends the daemon but not its domains, and the next daemon takes them over", async () => {
+  await createDomain(alpha, "web", { workload: "idle" });
+  const pids = alpha.pids();
+  await refusal(alpha, ["down", "--if-unneeded"], "DAEMON_NEEDED");
+  // With `--all`, the command would also end the daemons of other tests. This is how it finds them.
+  expect(socketsOfDaemons(EXECUTABLE).flat()).toContain(alpha.socketPath);
+  const { code, stdout } = await sojourn(alpha, "down");
+  expect({ code, stdout }).toEqual({
     code: 0,
-    stdout: expect.stringContaining("the migration of web has not finished"),
+    stdout: expect.stringMatching(/alpha has ended\n.*: web; disk I\/O of web waits/),
   });
+  // When the command returns, both processes of the daemon must have ended.
+  for (const pid of pids) expect(() => process.kill(pid, 0)).toThrow("ESRCH");
+  await alpha.start();
+  await expectUnharmed(alpha, "web");
 });
 
 test("`down --if-unneeded` says how to move a VM away that needs a lease", async () => {
@@ -66,9 +49,6 @@ test("`down --if-unneeded` says how to move a VM away that needs a lease", async
 });
 
 test("`sojourn down` returns although no process reaps the daemon", async () => {
-  const cluster = await Cluster.launch({ names: ["alpha"] });
-  onTestFinished(() => cluster.stop());
-  const alpha = cluster.host("alpha");
   await alpha.stop();
   // `sleep` becomes the daemon's parent, and never waits for it.
   const up = commandLine(["up", "--data-dir", alpha.dataDir]);

@@ -120,83 +120,61 @@ describe.skipIf(!mayMount())("a domain whose thin vbd has no space left", () => 
  */
 const LARGE_VBD_BYTES = 1 << 30;
 
-describe.skipIf(!mayMount() || !CAN_RUN_QEMU)(
-  "a QEMU domain whose vbd and dirty log are on the same full disk",
-  () => {
-    const stage = SectorStage.use();
-
-    test("a QEMU domain can migrate from a full disk that also holds its dirty log, and continues there", async () => {
-      const { alpha, beta } = stage;
-      await alpha.call("destroy", { domain: stage.name });
-      const room = new Room(join(alpha.dataDir, "vbds"), 2 * SECTOR_ROOM_BYTES);
-      const name = "full";
-      try {
-        const path = join(room.path, "thin.raw");
-        execFileSync("cp", ["--sparse=always", join(stage.folder, "image"), path]);
-        truncateSync(path, LARGE_VBD_BYTES);
-        const { domain } = await alpha.call("create", {
-          name,
-          hypervisor: "qemu",
-          memoryBytes: SECTOR_GUEST_MEMORY_BYTES,
-          vbds: [{ name: "root", path }],
-          config: "{}",
-        });
-        await waitsForSpace(alpha, name);
-        await alpha.call("migrate", { domain: name, to: "beta" });
-        await goesOn(beta, name);
-        const console = join(beta.runDir, domain, "console.log");
-        await until(
-          "the guest ends a round there",
-          async () => (await saidBy(console)).rounds > 1 || undefined,
-        );
-        expect((await saidBy(console)).faults).toBe(0);
-      } finally {
-        for (const host of stage.hosts) await host.call("destroy", { domain: name }).catch(() => undefined);
-        room.remove();
-      }
-    });
-  },
-);
-
 describe.skipIf(!mayMount() || !CAN_RUN_QEMU)("a QEMU domain whose vbd has no space left", () => {
   const stage = SectorStage.use();
-  let room: Room;
-  let name = "";
-  let id = "";
 
-  afterEach(async () => {
-    await stage.alpha.call("destroy", { domain: name }).catch(() => undefined);
-    room.remove();
-  });
-
-  beforeEach(async () => {
-    name = `thin-${stage.name}`;
-    room = new Room(join(stage.folder, name), SECTOR_ROOM_BYTES);
-    const path = join(room.path, "thin.raw");
-    execFileSync("cp", ["--sparse=always", join(stage.folder, "image"), path]);
-    const { domain } = await stage.alpha.call("create", {
-      name,
-      hypervisor: "qemu",
-      memoryBytes: SECTOR_GUEST_MEMORY_BYTES,
-      vbds: [{ name: "root", path }],
-      config: "{}",
-    });
-    id = domain;
-    await waitsForSpace(stage.alpha, name);
-  });
-
-  test("a QEMU domain on a full disk can migrate to a host with space, and continues there", async () => {
-    await stage.alpha.call("migrate", { domain: name, to: "beta" });
-    await goesOn(stage.beta, name);
-    const console = join(stage.beta.runDir, id, "console.log");
-    await until("the guest ends a round there", async () => (await saidBy(console)).rounds > 1 || undefined);
-    expect((await saidBy(console)).faults).toBe(0);
-    await stage.beta.call("stop", { domain: name });
+  test("a QEMU domain can migrate from a full disk that also holds its dirty log, and continues there", async () => {
+    const { alpha, beta } = stage;
+    await alpha.call("destroy", { domain: stage.name });
+    const room = new Room(join(alpha.dataDir, "vbds"), 2 * SECTOR_ROOM_BYTES);
+    const name = "full";
+    try {
+      const path = join(room.path, "thin.raw");
+      execFileSync("cp", ["--sparse=always", join(stage.folder, "image"), path]);
+      truncateSync(path, LARGE_VBD_BYTES);
+      const { domain } = await alpha.call("create", {
+        name,
+        hypervisor: "qemu",
+        memoryBytes: SECTOR_GUEST_MEMORY_BYTES,
+        vbds: [{ name: "root", path }],
+        config: "{}",
+      });
+      await waitsForSpace(alpha, name);
+      await alpha.call("migrate", { domain: name, to: "beta" });
+      await goesOn(beta, name);
+      const console = join(beta.runDir, domain, "console.log");
+      await until(
+        "the guest ends a round there",
+        async () => (await saidBy(console)).rounds > 1 || undefined,
+      );
+      expect((await saidBy(console)).faults).toBe(0);
+      await beta.call("stop", { domain: name });
+    } finally {
+      for (const host of stage.hosts) await host.call("destroy", { domain: name }).catch(() => undefined);
+      room.remove();
+    }
   });
 
   test("a QEMU domain on a full disk waits, and continues by itself once there is space", async () => {
-    await refusal(stage.alpha, ["stop", name], "DOMAIN_DISK_FULL");
-    room.resize(16 * MIB);
-    await goesOn(stage.alpha, name);
+    const name = `thin-${stage.name}`;
+    const room = new Room(join(stage.folder, name), SECTOR_ROOM_BYTES);
+    try {
+      const path = join(room.path, "thin.raw");
+      execFileSync("cp", ["--sparse=always", join(stage.folder, "image"), path]);
+      await stage.alpha.call("create", {
+        name,
+        hypervisor: "qemu",
+        memoryBytes: SECTOR_GUEST_MEMORY_BYTES,
+        vbds: [{ name: "root", path }],
+        config: "{}",
+      });
+      await waitsForSpace(stage.alpha, name);
+      await refusal(stage.alpha, ["stop", name], "DOMAIN_DISK_FULL");
+      room.resize(16 * MIB);
+      await goesOn(stage.alpha, name);
+    } finally {
+      await stage.alpha.call("destroy", { domain: name }).catch(() => undefined);
+      room.remove();
+    }
   });
 });

@@ -7,9 +7,12 @@ import { createHash } from "node:crypto";
 import { readFileSync } from "node:fs";
 import { expect } from "vitest";
 import type { ApiErrorBody, DomainDetail, VerifyReport } from "../../node/contract/api.ts";
+import { fencingFolder } from "../../node/data/leases/fencing-launch.ts";
 import type { ClusterHost } from "../../testnet/harness/cluster.ts";
 import { sharedTerminal } from "../../testnet/harness/executable.ts";
 import { guestIsFilled } from "../../testnet/harness/guest.ts";
+import { killQuietly, processesOf } from "../../testnet/harness/processes.ts";
+import { removeFuse } from "../../testnet/labs/failover/fuses.ts";
 import type { Outcome } from "../node/cli/run-sojourn.ts";
 
 export const VBD_BYTES = 32 * 2 ** 20;
@@ -73,6 +76,18 @@ export async function expectUnharmed(host: ClusterHost, domain: string): Promise
   expect(report).toMatchObject({ ok: true, errors: 0 });
   expect(report.blocksChecked).toBeGreaterThan(0);
   return report;
+}
+
+/** Sends a recovery point to each replica now. Tries again, as the schedule would, if the VM is busy or the point fails. */
+export async function sendPoints(owner: ClusterHost, domain: string): Promise<void> {
+  await expect.poll(() => owner.call("send-points", { domain })).toEqual({});
+}
+
+/** Kills the daemon, the fencing process and the guests at once, like a power failure. */
+export async function losePower(host: ClusterHost): Promise<void> {
+  await host.kill9();
+  for (const pid of processesOf(host.dataDir)) killQuietly(pid);
+  await removeFuse(fencingFolder(host.dataDir));
 }
 
 /** Returns the path of the domain's first disk on the host. */

@@ -1,6 +1,7 @@
 /**
  * Tests what remains on a host when a domain's first migration to it was aborted. The host lists it, the next
- * migration uses it, and the user can delete it.
+ * migration uses it, and the user can delete it. A cancelled migration back leaves a copy with old and new blocks,
+ * from which no guest may boot.
  */
 
 import { readdir } from "node:fs/promises";
@@ -65,4 +66,33 @@ test("the next migration uses the left-over files, and they are not listed meanw
   expect(await visit).toMatchObject({ rung: "hashes" });
   await expectUnharmed(beta, "web");
   expect(await beta.call("left-over", {})).toEqual([]);
+});
+
+// This test is the last one, because it stops beta.
+test("a copy that a cancelled migration has written to keeps its bitmaps, and is not adopted", async () => {
+  await createDomain(alpha, "shop");
+  await alpha.call("migrate", { domain: "shop", to: "beta" });
+  const lacked = async () => (await beta.call("replicas", { domain: "shop" }))[0]?.dirtyBlocks ?? 0;
+  await until("the guest has written on beta", async () => (await lacked()) > 50);
+
+  const isWritten = Promise.withResolvers<void>();
+  const moving = beta
+    .call(
+      "migrate",
+      { domain: "shop", to: "alpha", options: { bandwidthMaxBytesPerSecond: 64 << 10 } },
+      { onEvent: ({ sentBytes }) => sentBytes > 64 << 10 && isWritten.resolve() },
+    )
+    .catch((error) => isWritten.reject(error));
+  await isWritten.promise;
+  await beta.call("cancel", { domain: "shop" });
+  await moving;
+  await until("alpha has closed its copy, which still lacks only what has changed", async () => {
+    const [row] = await beta.call("plan", { domain: "shop" });
+    return row?.vbds[0]?.rung === "bitmaps";
+  });
+
+  await beta.call("destroy", { domain: "shop" });
+  await beta.stop();
+  const refused = await sojourn(alpha, "recover", "shop", "--adopt", "--reason", "beta is lost");
+  expect(refused).toMatchObject({ code: 4, stderr: expect.stringContaining("no complete replica") });
 });

@@ -11,6 +11,7 @@ import { commandLine } from "../../testnet/harness/executable.ts";
 import { until } from "../../testnet/harness/waiting.ts";
 import { LibvirtHosts, libvirtLacks } from "../../testnet/hosts/libvirt/libvirt-hosts.ts";
 import { variants } from "../seeded.ts";
+import { sendPoints } from "./hosts.ts";
 import { stallAt } from "./libvirt-disk-stage.ts";
 
 const LACK = libvirtLacks();
@@ -88,8 +89,10 @@ async function point({ keep = 1 } = {}): Promise<void> {
   const sinceMs = Date.now();
   const schedule = { domain: vm, host: other().name, keep };
   const replica = async () => (await owner.call("show", { domain: vm })).protection?.[0];
-  await owner.call("protect", { ...schedule, everyMs: 10_000 });
+  const isNew = (await replica()) === undefined;
   await owner.call("protect", { ...schedule, everyMs: 3_600_000 });
+  // A new replica gets its first point at once.
+  if (!isNew) await sendPoints(owner, vm);
   await until(
     "a point arrives",
     async () => Date.parse((await replica())?.point?.at ?? "") > sinceMs || undefined,

@@ -2,7 +2,7 @@
 
 import { writeFile } from "node:fs/promises";
 import { join } from "node:path";
-import { afterEach, beforeEach, describe, expect, test } from "vitest";
+import { afterEach, describe, expect, test } from "vitest";
 import type { FaultPoint } from "../../node/errors/fault-points.ts";
 import { Cluster, type ClusterHost } from "../../testnet/harness/cluster.ts";
 import { commandLine } from "../../testnet/harness/executable.ts";
@@ -16,7 +16,6 @@ import { stallAt } from "./libvirt-disk-stage.ts";
 import { qemuImg } from "./qcow2-images.ts";
 
 const LACK = HAS_ASSEMBLER ? libvirtLacks() : "as and ld";
-const NAMES = ["beta", "alpha", "gamma"];
 const WEB = { domain: "web" };
 const XML = `<domain type='qemu'>
   <name>web</name><memory unit='MiB'>32</memory>
@@ -36,14 +35,15 @@ describe.skipIf(LACK !== undefined)(
     let cluster: Cluster;
     let alpha: ClusterHost;
     let beta: ClusterHost;
-    let gamma: ClusterHost;
 
-    beforeEach(async () => {
-      libvirt = await LibvirtHosts.start(NAMES);
+    /** Starts the hosts, and the VM on alpha. */
+    async function start(...others: string[]): Promise<void> {
+      const names = ["beta", "alpha", ...others];
+      libvirt = await LibvirtHosts.start(names);
       // A block that the guest writes again after it was sent is left for post-copy.
       const config = { faults: true, migration: { hotSendsMax: 1 } };
-      cluster = await Cluster.start({ names: NAMES, config, place: (name) => libvirt.place(name) });
-      [alpha, beta, gamma] = [cluster.host("alpha"), cluster.host("beta"), cluster.host("gamma")];
+      cluster = await Cluster.start({ names, config, place: (name) => libvirt.place(name) });
+      [alpha, beta] = [cluster.host("alpha"), cluster.host("beta")];
       for (const { name, dataDir } of cluster.hosts) {
         await libvirt.run(name, ...commandLine(["setup", "--libvirt", "--yes", "--data-dir", dataDir]));
         libvirt.reload(name);
@@ -58,7 +58,7 @@ describe.skipIf(LACK !== undefined)(
         "alpha",
         ...commandLine(["create", "--from-libvirt", "web", "--address", alpha.socketPath]),
       );
-    }, 240_000);
+    }
     afterEach(() => cluster?.stop().finally(() => libvirt.stop()));
 
     const domainsOn = (host: ClusterHost) => libvirt.run(host.name, "virsh", "-q", "list", "--all");
@@ -86,6 +86,8 @@ describe.skipIf(LACK !== undefined)(
     }
 
     test("a VM is given up in post-copy, adopted from its replica, and comes back", async () => {
+      await start("gamma");
+      const gamma = cluster.host("gamma");
       await sojournJson(alpha, "protect", "web", "--on", "gamma", "--every", "1h");
       await until("a point on gamma", async () => (await alpha.call("points", WEB))[0]?.point);
       await loseSourceAt("source-postcopy");
@@ -103,9 +105,10 @@ describe.skipIf(LACK !== undefined)(
       await gamma.call("migrate", { ...WEB, to: "beta" });
       await untilWritten(beta);
       expect((await sojourn(beta, "purge")).stdout).toContain("given up in post-copy");
-    }, 240_000);
+    });
 
     test("a backup is restored on the host whose paused guest waits for the handover", async () => {
+      await start();
       const folder = join(cluster.folder, "backup");
       expect(await sojourn(alpha, "backup", "web", "--to", folder)).toMatchObject({ code: 0 });
       await loseSourceAt("source-before-handover-persist");
@@ -116,6 +119,6 @@ describe.skipIf(LACK !== undefined)(
       await sojournJson(beta, ...restore);
       await sojournJson(beta, "start", "web");
       await untilWritten(beta);
-    }, 240_000);
+    });
   },
 );

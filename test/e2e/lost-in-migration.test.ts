@@ -1,33 +1,35 @@
 /** One host of a migration is lost for good. The printed remedies must lead out, whatever step it had reached. */
 
 import { existsSync } from "node:fs";
-import { join } from "node:path";
-import { afterEach, beforeEach, expect, test } from "vitest";
+import { expect, test } from "vitest";
 import type { Purged } from "../../node/contract/api.ts";
 import type { FaultPoint } from "../../node/errors/fault-points.ts";
 import { Cluster, type ClusterHost } from "../../testnet/harness/cluster.ts";
-import { killQuietly, processesOf } from "../../testnet/harness/processes.ts";
+import { processesOf } from "../../testnet/harness/processes.ts";
 import { until } from "../../testnet/harness/waiting.ts";
 import { FaultLog } from "../../testnet/labs/faults/stage.ts";
-import { createDomain, expectUnharmed, refusal, sojourn, sojournJson } from "./hosts.ts";
+import { createDomain, expectUnharmed, losePower, refusal, sojourn, sojournJson } from "./hosts.ts";
+import { joinedHost, shareCluster } from "./shared-cluster.ts";
 
-const WEB = { domain: "web" };
-const GIVE_UP = ["destroy", "web", "--purge", "--only-copy"];
-const ADOPT = ["recover", "web", "--adopt", "--reason", "alpha burned"];
+// A block that the guest writes again after it was sent is left for post-copy.
+const CONFIG = { migration: { hotSendsMax: 1 } };
 
-let cluster: Cluster;
+/** The source of the migration. Most tests revoke it, so each has a new one. */
 let alpha: ClusterHost;
 let beta: ClusterHost;
 let gamma: ClusterHost;
+let web: string;
+let id: string;
 
-beforeEach(async () => {
-  // A block that the guest writes again after it was sent is left for post-copy.
-  const config = { faults: true, migration: { hotSendsMax: 1 } };
-  cluster = await Cluster.start({ names: ["beta", "alpha", "gamma"], config });
-  [alpha, beta, gamma] = [cluster.host("alpha"), cluster.host("beta"), cluster.host("gamma")];
-  await createDomain(alpha, "web");
+shareCluster({ names: ["beta", "gamma"], config: CONFIG }, async (cluster, name) => {
+  [beta, gamma, web] = [cluster.host("beta"), cluster.host("gamma"), name];
+  alpha = await joinedHost(beta, `source-of-${name}`, CONFIG);
+  await Cluster.of({ ...cluster, hosts: [alpha, beta, gamma] }).formed();
+  ({ id } = await createDomain(alpha, web));
 });
-afterEach(() => cluster?.stop());
+
+const givingUp = (): string[] => ["destroy", web, "--purge", "--only-copy"];
+const adopting = (): string[] => ["recover", web, "--adopt", "--reason", "its host burned"];
 
 async function untilDead(host: ClusterHost, ...watchers: ClusterHost[]): Promise<void> {
   for (const watcher of watchers)
@@ -39,8 +41,7 @@ async function untilDead(host: ClusterHost, ...watchers: ClusterHost[]): Promise
 }
 
 async function lose(host: ClusterHost): Promise<void> {
-  await host.kill9();
-  for (const pid of processesOf(host.dataDir)) killQuietly(pid);
+  await losePower(host);
   await untilDead(host, ...[alpha, beta, gamma].filter((other) => other !== host));
 }
 
@@ -48,7 +49,7 @@ async function lose(host: ClusterHost): Promise<void> {
 async function standAt(point: FaultPoint): Promise<{ ended: Promise<unknown> }> {
   const faults = new FaultLog(alpha);
   await alpha.call("arm-fault", { point, action: "stall:60000" });
-  const ended = alpha.call("migrate", { ...WEB, to: "beta" }).catch(() => undefined);
+  const ended = alpha.call("migrate", { domain: web, to: "beta" }).catch(() => undefined);
   await faults.fired(point);
   return { ended };
 }
@@ -57,7 +58,8 @@ async function standAt(point: FaultPoint): Promise<{ ended: Promise<unknown> }> 
 async function loseSourceAt(point: FaultPoint): Promise<void> {
   await alpha.call("arm-fault", { point, action: "kill" });
   const { ended } = await standAt("source-memory-copy");
-  const writes = async (): Promise<number> => (await alpha.call("show", WEB)).guest!.writes as number;
+  const writes = async (): Promise<number> =>
+    (await alpha.call("show", { domain: web })).guest!.writes as number;
   const before = await writes();
   await until("the guest writes", async () => (await writes()) > before + 60);
   await alpha.call("arm-fault", { point: "source-memory-copy", action: "release" });
@@ -67,10 +69,10 @@ async function loseSourceAt(point: FaultPoint): Promise<void> {
 
 /** Lets the guest on beta read all its blocks, and waits until it hangs at a missing one. */
 async function readMissingBlocks(): Promise<void> {
-  void beta.call("verify", WEB).catch(() => undefined);
+  void beta.call("verify", { domain: web }).catch(() => undefined);
   let last: unknown;
   const hangs = async (): Promise<boolean> => {
-    const { requests, reads } = (await beta.call("show", WEB)).guest as {
+    const { requests, reads } = (await beta.call("show", { domain: web })).guest as {
       requests: { issued: number };
       reads: number;
     };
@@ -81,14 +83,14 @@ async function readMissingBlocks(): Promise<void> {
 }
 
 async function replicateToGamma(...options: string[]): Promise<void> {
-  await sojournJson(alpha, "protect", "web", "--on", "gamma", "--every", "1h", ...options);
-  await until("a point on gamma", async () => (await alpha.call("points", WEB))[0]?.point);
+  await sojournJson(alpha, "protect", web, "--on", "gamma", "--every", "1h", ...options);
+  await until("a point on gamma", async () => (await alpha.call("points", { domain: web }))[0]?.point);
 }
 
 async function backUp(): Promise<string[]> {
-  const folder = join(cluster.folder, "backup");
-  expect(await sojourn(alpha, "backup", "web", "--to", folder)).toMatchObject({ code: 0 });
-  return ["restore", "web", "--from", folder, "--yes"];
+  const folder = `${alpha.dataDir}-backup`;
+  expect(await sojourn(alpha, "backup", web, "--to", folder)).toMatchObject({ code: 0 });
+  return ["restore", web, "--from", folder, "--yes"];
 }
 
 async function revoke(host: ClusterHost, ...words: string[]): Promise<void> {
@@ -99,59 +101,65 @@ test("a VM whose source is lost in post-copy is reported, given up, and adopted 
   await replicateToGamma("--failover");
   await loseSourceAt("source-postcopy");
   await readMissingBlocks();
-  const lacks = "web is in post-copy from alpha";
+  const lacks = `${web} is in post-copy from ${alpha.name}`;
   for (const host of [beta, gamma]) {
     await expect
       .poll(() => sojourn(host, "status"))
       .toMatchObject({ code: 1, stdout: expect.stringContaining(`! ${lacks}`) });
-    expect(await sojourn(host, "revoke", "alpha")).toMatchObject({
+    expect(await sojourn(host, "revoke", alpha.name)).toMatchObject({
       code: 2,
       stderr: expect.stringContaining(lacks),
     });
-    expect(await sojourn(host, "recover", "web")).toMatchObject({
+    expect(await sojourn(host, "recover", web)).toMatchObject({
       code: 4,
       stdout: expect.stringMatching(
-        /`sojourn revoke alpha --force`.*`sojourn destroy web --purge --only-copy` on beta/,
+        new RegExp(
+          `\`sojourn revoke ${alpha.name} --force\`.*\`sojourn destroy ${web} --purge --only-copy\` on beta`,
+        ),
       ),
     });
   }
   // A source that is only silent may come back.
-  await refusal(beta, GIVE_UP, "MIGRATION_BUSY");
+  await refusal(beta, givingUp(), "MIGRATION_BUSY");
 
-  await revoke(beta, "alpha", "--force");
-  await refusal(beta, ["destroy", "web", "--purge"], "PURGE_REFUSED");
-  const guest = (await beta.call("show", WEB)).guest!.pid;
-  const { left } = await sojournJson<Purged>(beta, ...GIVE_UP);
+  await revoke(beta, alpha.name, "--force");
+  await refusal(beta, ["destroy", web, "--purge"], "PURGE_REFUSED");
+  const guest = (await beta.call("show", { domain: web })).guest!.pid;
+  const { left } = await sojournJson<Purged>(beta, ...givingUp());
   expect(left).toEqual([expect.stringContaining("root.raw.aside-2-")]);
   expect([left[0]!, `/proc/${guest}/exe`].map(existsSync)).toEqual([true, false]);
 
   await until(
-    "gamma knows that no host has web",
-    async () => (await gamma.call("show", WEB)).state !== "running",
+    `gamma knows that no host has ${web}`,
+    async () => (await gamma.call("show", { domain: web })).state !== "running",
   );
-  await sojournJson(gamma, ...ADOPT);
-  await expectUnharmed(gamma, "web");
-  await expect.poll(() => beta.call("list", {})).toMatchObject([{ hostName: "gamma", state: "running" }]);
-  await gamma.call("migrate", { ...WEB, to: "beta" });
-  await expectUnharmed(beta, "web");
+  await sojournJson(gamma, ...adopting());
+  await expectUnharmed(gamma, web);
+  await expect
+    .poll(() => beta.call("show", { domain: web }))
+    .toMatchObject({ hostName: "gamma", state: "running" });
+  await gamma.call("migrate", { domain: web, to: "beta" });
+  await expectUnharmed(beta, web);
 
   expect((await sojourn(beta, "purge")).stdout).toContain("given up in post-copy");
-  await beta.call("remove-left-over", WEB);
+  await beta.call("remove-left-over", { domain: web });
   expect(existsSync(left[0]!)).toBe(false);
-  await expectUnharmed(beta, "web");
+  await expectUnharmed(beta, web);
 }, 240_000);
 
 test("a host that waits for missing blocks gives its VM up when another host has adopted it", async () => {
   await replicateToGamma();
   await loseSourceAt("source-postcopy");
   await readMissingBlocks();
-  const guest = (await beta.call("show", WEB)).guest!.pid;
+  const guest = (await beta.call("show", { domain: web })).guest!.pid;
   await beta.kill9();
   await untilDead(beta, gamma);
-  await sojournJson(gamma, ...ADOPT);
+  await sojournJson(gamma, ...adopting());
   await beta.start();
   await until("the old guest has ended", () => !existsSync(`/proc/${guest}/exe`));
-  await expect.poll(() => beta.call("list", {})).toMatchObject([{ hostName: "gamma", state: "running" }]);
+  await expect
+    .poll(() => beta.call("show", { domain: web }))
+    .toMatchObject({ hostName: "gamma", state: "running" });
 }, 240_000);
 
 test("a restore ends the paused guest that waits for the handover from a lost source", async () => {
@@ -159,36 +167,37 @@ test("a restore ends the paused guest that waits for the handover from a lost so
   await loseSourceAt("source-before-handover-persist");
   const guests = () => processesOf(beta.dataDir).length;
   const before = guests();
-  await revoke(gamma, "alpha", "--force");
+  await revoke(gamma, alpha.name, "--force");
   await sojournJson(gamma, ...restore);
   await until("the paused guest has ended", () => guests() < before);
-  await expect.poll(async () => (await sojourn(beta, "purge")).stdout).toContain("root.raw");
+  await expect.poll(async () => (await sojourn(beta, "purge")).stdout).toContain(`${id}/root.raw`);
 }, 240_000);
 
 test("giving a lost VM up ends the paused guest that waits for its handover", async () => {
   await loseSourceAt("source-before-handover-persist");
   const before = processesOf(beta.dataDir).length;
-  await revoke(beta, "alpha", "--force");
-  await refusal(beta, ["destroy", "web", "--purge"], "PURGE_REFUSED");
-  await sojournJson(beta, ...GIVE_UP);
+  await revoke(beta, alpha.name, "--force");
+  await refusal(beta, ["destroy", web, "--purge"], "PURGE_REFUSED");
+  await sojournJson(beta, ...givingUp());
   await until("the paused guest has ended", () => processesOf(beta.dataDir).length < before);
-  await expect.poll(async () => (await sojourn(beta, "purge")).stdout).toContain("root.raw");
+  await expect.poll(async () => (await sojourn(beta, "purge")).stdout).toContain(`${id}/root.raw`);
 }, 240_000);
 
 test("a VM can be changed and removed if its lost source has not confirmed the end of a migration", async () => {
   await loseSourceAt("source-completed");
-  await revoke(beta, "alpha");
-  await sojournJson(beta, "destroy", "web");
-  await sojournJson(beta, ...GIVE_UP);
+  await revoke(beta, alpha.name);
+  await sojournJson(beta, "destroy", web);
+  await sojournJson(beta, ...givingUp());
 }, 240_000);
 
+// This test is the last one, because it revokes beta.
 test("a VM can be changed if the lost destination of a cancelled migration is revoked", async () => {
   const { ended } = await standAt("source-precopy");
   await lose(beta);
   await alpha.call("arm-fault", { point: "source-precopy", action: "release" });
-  await sojournJson(alpha, "cancel", "web");
+  await sojournJson(alpha, "cancel", web);
   await ended;
-  const rename = ["set", "web", "--name", "shop"];
+  const rename = ["set", web, "--name", "shop"];
   expect((await refusal(alpha, rename, "MIGRATION_BUSY")).remedy).toContain("`sojourn revoke beta`");
   await revoke(alpha, "beta");
   await sojournJson(alpha, ...rename);

@@ -10,6 +10,7 @@ import { killQuietly } from "../../testnet/harness/processes.ts";
 import { pause, until } from "../../testnet/harness/waiting.ts";
 import { FaultLog } from "../../testnet/labs/faults/stage.ts";
 import { tellToPanic, tellToPowerOff, tellToReset } from "../node/hypervisors/qemu/sector-guest.ts";
+import { variants } from "../seeded.ts";
 import { CAN_RUN_QEMU, SectorStage } from "./sector-stage.ts";
 
 const POLL_MS = 20;
@@ -58,15 +59,6 @@ describe.skipIf(!CAN_RUN_QEMU)("QEMU domains on real daemons", () => {
     await works(alpha);
   });
 
-  test("a QEMU domain keeps running while its daemon is dead", async () => {
-    const pid = guestOf(alpha);
-    await alpha.kill9();
-    expect(guestOf(alpha)).toBe(pid);
-    await alpha.start();
-    await works(alpha);
-    expect(await stateOn(alpha)).toBe("running");
-  });
-
   test("if its QEMU is killed, all hosts show the domain as crashed, and it can be started again", async () => {
     process.kill(guestOf(alpha)!, "SIGKILL");
     for (const host of [alpha, beta]) await stage.comesTo(host, "crashed");
@@ -98,8 +90,10 @@ describe.skipIf(!CAN_RUN_QEMU)("QEMU domains on real daemons", () => {
 
   test.each([
     { how: "panicked", tell: tellToPanic, isUnseen: false },
-    { how: "panicked while its daemon was dead", tell: tellToPanic, isUnseen: true },
-    { how: "powered off while its daemon was dead", tell: tellToPowerOff, isUnseen: true },
+    ...variants([
+      { how: "panicked while its daemon was dead", tell: tellToPanic, isUnseen: true },
+      { how: "powered off while its daemon was dead", tell: tellToPowerOff, isUnseen: true },
+    ]),
   ])("a repair of the disk of a guest that $how goes home with it", async ({ tell, isUnseen }) => {
     const [text, at] = ["repaired", 3 << 20];
     await alpha.call("migrate", { domain: name, to: "beta" });

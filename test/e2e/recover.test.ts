@@ -1,31 +1,24 @@
 /** Tests `sojourn recover` with real daemons: what it finds, what it does, and that the guest loses nothing. */
 
 import { existsSync } from "node:fs";
-import { afterEach, beforeEach, expect, test } from "vitest";
+import { expect, test } from "vitest";
 import type { CustodyReport, DomainDetail, HistoryRow, RecoverReport } from "../../node/contract/api.ts";
-import { Cluster, type ClusterHost } from "../../testnet/harness/cluster.ts";
+import type { ClusterHost } from "../../testnet/harness/cluster.ts";
 import { guestFigures } from "../../testnet/harness/guest.ts";
-import { killQuietly, processesOf } from "../../testnet/harness/processes.ts";
+import { processesOf } from "../../testnet/harness/processes.ts";
 import { until } from "../../testnet/harness/waiting.ts";
-import { createDomain, expectUnharmed, sojourn, sojournJson } from "./hosts.ts";
+import { createDomain, expectUnharmed, losePower, sojourn, sojournJson } from "./hosts.ts";
+import { shareCluster } from "./shared-cluster.ts";
 
-let cluster: Cluster;
 let alpha: ClusterHost;
 let beta: ClusterHost;
+let web: string;
 
-beforeEach(async () => {
-  cluster = await Cluster.start({ names: ["alpha", "beta"], config: { faults: true } });
-  alpha = cluster.host("alpha");
-  beta = cluster.host("beta");
-  await createDomain(alpha, "web");
+shareCluster({ names: ["alpha", "beta"] }, async (cluster, name) => {
+  [alpha, beta] = [cluster.host("alpha"), cluster.host("beta")];
+  web = name;
+  await createDomain(alpha, web);
 });
-afterEach(() => cluster?.stop());
-
-/** Kills the daemon and its guests at once, like a power failure. */
-async function losePower(host: ClusterHost): Promise<void> {
-  await host.kill9();
-  for (const pid of processesOf(host.dataDir)) killQuietly(pid);
-}
 
 /**
  * Starts a migration in which alpha dies at the worst moment: it has recorded that the domain belongs to beta, but
@@ -33,13 +26,13 @@ async function losePower(host: ClusterHost): Promise<void> {
  */
 async function interruptHandover(): Promise<void> {
   await alpha.call("arm-fault", { point: "source-after-handover-persist", action: "kill" });
-  await expect(alpha.call("migrate", { domain: "web", to: "beta" })).rejects.toThrow();
+  await expect(alpha.call("migrate", { domain: web, to: "beta" })).rejects.toThrow();
   await alpha.exited();
 }
 
 function untilShown(host: ClusterHost, holds: (seen: DomainDetail) => boolean): Promise<DomainDetail> {
-  return until(`web on ${host.name} as ${holds}`, async () => {
-    const seen = await host.call("show", { domain: "web" }).catch(() => undefined);
+  return until(`${web} on ${host.name} as ${holds}`, async () => {
+    const seen = await host.call("show", { domain: web }).catch(() => undefined);
     return seen !== undefined && holds(seen) ? seen : undefined;
   });
 }
@@ -50,7 +43,7 @@ function untilShown(host: ClusterHost, holds: (seen: DomainDetail) => boolean): 
  */
 function untilSigned(host: ClusterHost, generation: number): Promise<CustodyReport> {
   return until(`generation ${generation} signed by both, on ${host.name}`, async () => {
-    const report = await host.call("custody", { domain: "web" });
+    const report = await host.call("custody", { domain: web });
     const signers = report.certificates.find((each) => each.generation === generation)?.signedBy ?? [];
     return signers.length === 2 ? report : undefined;
   });
@@ -61,19 +54,19 @@ test("if the destination lost the guest's memory before the guest ran there, rec
   await losePower(beta);
   await beta.start();
   await alpha.start();
-  const report = await sojournJson<RecoverReport>(alpha, "recover", "web");
+  const report = await sojournJson<RecoverReport>(alpha, "recover", web);
   expect(report).toMatchObject({ decision: "nothing", where: "alpha" });
   expect(report.did.join("; ")).toMatch(
     /beta renounced generation 2.*alpha took the VM back under generation 3/,
   );
   expect(await untilShown(alpha, ({ state }) => state === "running")).toMatchObject({ generation: 3 });
-  await expectUnharmed(alpha, "web");
+  await expectUnharmed(alpha, web);
   // Check that the recovered domain also works after a restart of the daemon, and that it can migrate. The disks must
   // still have the names under which the guest uses them.
   await alpha.restart();
-  await expectUnharmed(alpha, "web");
-  await sojournJson(alpha, "migrate", "web", "beta");
-  await expectUnharmed(beta, "web");
+  await expectUnharmed(alpha, web);
+  await sojournJson(alpha, "migrate", web, "beta");
+  await expectUnharmed(beta, web);
   const custody = await untilSigned(beta, 4);
   expect(custody.certificates.map(({ kind, fromName, toName }) => [kind, fromName, toName])).toEqual([
     ["handover", "alpha", "beta"],
@@ -86,25 +79,14 @@ test("if the destination lost the guest's memory before the guest ran there, rec
   expect(await untilSigned(alpha, 4)).toEqual(custody);
 });
 
-test("recover on either host does nothing if the interrupted handover has completed by itself", async () => {
-  await interruptHandover();
-  await alpha.start();
-  await untilShown(beta, ({ state, hostName }) => state === "running" && hostName === "beta");
-  for (const host of [alpha, beta]) {
-    const report = await sojournJson<RecoverReport>(host, "recover", "web");
-    expect(report).toMatchObject({ did: [], decision: "nothing", where: "beta" });
-  }
-  await expectUnharmed(beta, "web");
-});
-
 test("a domain frozen during a handover can be adopted with its memory, and the other host then gives it up", async () => {
-  const { uptimeMs } = await guestFigures(alpha, "web");
+  const { uptimeMs } = await guestFigures(alpha, web);
   await interruptHandover();
   await beta.kill9();
   await alpha.start();
   const frozen = await untilShown(alpha, ({ state }) => state === "undecided");
   expect(frozen.advice).toContain("must not be started by hand");
-  const waits = await sojourn(alpha, "recover", "web", "--json");
+  const waits = await sojourn(alpha, "recover", web, "--json");
   expect(waits.code).toBe(4);
   expect(JSON.parse(waits.stdout)).toMatchObject({
     decision: "wait",
@@ -112,31 +94,39 @@ test("a domain frozen during a handover can be adopted with its memory, and the 
     adoption: { from: "frozen guest", generation: 3 },
     advice: expect.stringContaining("--adopt"),
   });
-  await sojournJson(alpha, "recover", "web", "--adopt", "--reason", "beta burnt down");
+  await sojournJson(alpha, "recover", web, "--adopt", "--reason", "beta burnt down");
   expect(await untilShown(alpha, ({ state }) => state === "running")).toMatchObject({ generation: 3 });
   // The guest must have been resumed with its memory. If it had booted again, its uptime would have begun at zero.
-  expect((await guestFigures(alpha, "web")).uptimeMs).toBeGreaterThan(uptimeMs);
-  await expectUnharmed(alpha, "web");
+  expect((await guestFigures(alpha, web)).uptimeMs).toBeGreaterThan(uptimeMs);
+  await expectUnharmed(alpha, web);
   // Start beta again. Its journal still has the record of the migration from alpha. This record must have no effect
   // any more, because alpha has adopted the domain (become its owner again).
   await beta.start();
-  const undone = await sojournJson<RecoverReport>(beta, "recover", "web");
+  const undone = await sojournJson<RecoverReport>(beta, "recover", web);
   expect(undone).toMatchObject({ where: "alpha" });
   const held = async (): Promise<readonly string[]> =>
-    (await sojournJson<RecoverReport>(beta, "recover", "web")).found;
+    (await sojournJson<RecoverReport>(beta, "recover", web)).found;
   while ((await held()).some((line) => line.includes("prepared from"))) {
     await new Promise((resolve) => setTimeout(resolve, 100));
   }
-  await expectUnharmed(alpha, "web");
-  await sojournJson(alpha, "migrate", "web", "beta");
-  await expectUnharmed(beta, "web");
+  await expectUnharmed(alpha, web);
+  await sojournJson(alpha, "migrate", web, "beta");
+  await expectUnharmed(beta, web);
 });
 
-test("if its host is lost, a domain can be adopted from a copy, and the old host gives it up when it returns", async () => {
-  await sojournJson(alpha, "migrate", "web", "beta");
-  await untilShown(beta, ({ state }) => state === "running");
+test("recover does nothing after a handover has completed by itself; if the new host is lost, the old copy is adopted", async () => {
+  await interruptHandover();
+  await alpha.start();
+  await untilShown(beta, ({ state, hostName }) => state === "running" && hostName === "beta");
+  for (const host of [alpha, beta]) {
+    const report = await sojournJson<RecoverReport>(host, "recover", web);
+    expect(report).toMatchObject({ did: [], decision: "nothing", where: "beta" });
+  }
+  await expectUnharmed(beta, web);
+  await untilShown(alpha, ({ migration }) => migration === undefined);
+
   await beta.kill9();
-  const waits = await sojourn(alpha, "recover", "web", "--json");
+  const waits = await sojourn(alpha, "recover", web, "--json");
   expect(waits.code).toBe(4);
   expect(JSON.parse(waits.stdout)).toMatchObject({
     decision: "wait",
@@ -146,7 +136,7 @@ test("if its host is lost, a domain can be adopted from a copy, and the old host
   const adopted = await sojournJson<RecoverReport>(
     alpha,
     "recover",
-    "web",
+    web,
     "--adopt",
     "--reason",
     "beta burnt down",
@@ -156,7 +146,7 @@ test("if its host is lost, a domain can be adopted from a copy, and the old host
     generation: 3,
     hostName: "alpha",
   });
-  const [last] = (await sojournJson<HistoryRow[]>(alpha, "history", "web")).reverse();
+  const [last] = (await sojournJson<HistoryRow[]>(alpha, "history", web)).reverse();
   expect(last!.recovered).toMatchObject({
     outcome: "adopted",
     facts: { reason: "beta burnt down", from: "replica" },
@@ -173,9 +163,10 @@ test("if its host is lost, a domain can be adopted from a copy, and the old host
   while (processesOf(beta.dataDir).length > 0) await new Promise((resolve) => setTimeout(resolve, 50));
   const [, aside] = /kept as (\S+)/.exec(fenced.advice)!;
   expect(existsSync(aside!)).toBe(true);
-  expect(await sojournJson(beta, "purge")).toMatchObject([{ name: "web", path: aside, generation: 2 }]);
-  expect((await sojourn(beta, "purge", "web")).stdout).toContain(`deleted ${aside}`);
+  const leftOver = await sojournJson<{ name: string }[]>(beta, "purge");
+  expect(leftOver.filter(({ name }) => name === web)).toMatchObject([{ path: aside, generation: 2 }]);
+  expect((await sojourn(beta, "purge", web)).stdout).toContain(`deleted ${aside}`);
   expect(existsSync(aside!)).toBe(false);
-  expect((await beta.call("show", { domain: "web" })).advice).not.toContain("FENCED");
-  await expectUnharmed(alpha, "web");
+  expect((await beta.call("show", { domain: web })).advice).not.toContain("FENCED");
+  await expectUnharmed(alpha, web);
 });

@@ -12,6 +12,7 @@ import { Cluster, ClusterHost } from "../../testnet/harness/cluster.ts";
 import { until } from "../../testnet/harness/waiting.ts";
 import { runSojourn } from "../node/cli/run-sojourn.ts";
 import { createDomain, refusal, sojourn, sojournJson } from "./hosts.ts";
+import { joinedHost } from "./shared-cluster.ts";
 
 const MIB = 1 << 20;
 const WEB = { domain: "web" };
@@ -49,6 +50,25 @@ async function withNewKey(host: ClusterHost, ...command: string[]) {
   onTestFinished(() => renewed.kill9());
   await renewed.start();
   return renewed;
+}
+
+/** Gives the host a VM without a replica, and backs it up. Returns the command that restores it. */
+async function backUpDb(host: ClusterHost, other: ClusterHost) {
+  await createDomain(host, "db", { fillBytes: MIB, vbdBytes: 4 * MIB, workload: "idle" });
+  const folder = `${host.dataDir}-backups`;
+  expect((await sojourn(host, "backup", "db", "--to", folder)).code).toBe(0);
+  await until("the VM is known", async () =>
+    (await other.call("list", {})).some(({ name }) => name === "db"),
+  );
+  return ["restore", "db", "--from", folder, "--yes"];
+}
+
+async function expectNoRestore(host: ClusterHost, restoring: string[]) {
+  await until("the host knows that it is out", () => exclusionOf(host));
+  const { message, remedy } = await refusal(host, restoring, "RESTORE_REFUSED");
+  expect(message).toContain("no longer admits this host");
+  expect(remedy).toMatch(/on a member.*`sojourn init`/);
+  expect(remedy).not.toContain("sojourn revoke");
 }
 
 test("a revoked host boots no VM that has a replica, says why, and its remedy leads out", async () => {
@@ -134,54 +154,44 @@ test("a lost site's revoked hosts boot no such VM, although they find each other
   await beta.call("destroy", WEB);
 });
 
-test("a revoked host adopts no VM, although the owner does not answer it", async () => {
+test("a host that was revoked while it was down adopts, restores and gives up no VM, and its remedy leads out", async () => {
   const cluster = await Cluster.start({ names: ["alpha", "beta"] });
   onTestFinished(() => cluster.stop());
   const [alpha, beta] = [cluster.host("alpha"), cluster.host("beta")];
   await replicate(alpha);
+  const restoring = await backUpDb(alpha, beta);
   await beta.kill9();
   await alpha.call("revoke", { host: "beta", force: true });
 
   await beta.start();
   await expect(beta.call("recover", ADOPTION)).rejects.toMatchObject({ code: "HOST_EXCLUDED" });
   expect(await beta.call("show", WEB)).toMatchObject({ hostName: "alpha" });
+  await expectNoRestore(beta, restoring);
+  await expect(beta.call("purge", { domain: "db" })).rejects.toMatchObject({
+    code: "PURGE_REFUSED",
+    message: expect.stringContaining("no longer admits this host"),
+  });
 
-  await alpha.call("destroy", WEB);
+  // It revokes a member only by force, and with a warning.
+  expect(await sojourn(beta, "revoke", "alpha")).toMatchObject({
+    code: 2,
+    stderr: expect.stringContaining("no longer admits this host"),
+  });
+  const { code, stdout } = await sojourn(beta, "revoke", "alpha", "--force");
+  expect(code).toBe(0);
+  expect(stdout).toMatch(/alpha may still run .*db/);
+  expect(stdout).not.toContain("sojourn restore");
+
+  for (const domain of ["web", "db"]) await alpha.call("destroy", { domain });
   const alone = await withNewKey(beta, "init");
   await alone.call("recover", ADOPTION);
   expect(await alone.call("show", WEB)).toMatchObject({ state: "running" });
+  const restored = await sojourn(alone, ...restoring);
+  expect(restored.code, restored.stderr).toBe(0);
   await alone.call("destroy", WEB);
 });
 
-test.each(["while it is down", "while it runs"])(
-  "a host that is revoked %s restores no VM of a member, and its remedy leads out",
-  async (when) => {
-    const cluster = await Cluster.start({ names: ["alpha", "beta"] });
-    onTestFinished(() => cluster.stop());
-    const [alpha, beta] = [cluster.host("alpha"), cluster.host("beta")];
-    await createDomain(alpha, "web", { fillBytes: MIB, vbdBytes: 4 * MIB, workload: "idle" });
-    const folder = join(cluster.folder, "backups");
-    expect((await sojourn(alpha, "backup", "web", "--to", folder)).code).toBe(0);
-    await until("beta knows the VM", async () => (await beta.call("list", {})).length === 1);
-    if (when === "while it is down") await beta.kill9();
-    await alpha.call("revoke", { host: "beta" });
-    if (when === "while it is down") await beta.start();
-    await until("beta knows that it is out", () => exclusionOf(beta));
-
-    const restoring = ["restore", "web", "--from", folder, "--yes"];
-    const { message, remedy } = await refusal(beta, restoring, "RESTORE_REFUSED");
-    expect(message).toContain("no longer admits this host");
-    expect(remedy).toMatch(/on a member.*`sojourn init`/);
-    expect(remedy).not.toContain("sojourn revoke");
-
-    await alpha.call("destroy", WEB);
-    const alone = await withNewKey(beta, "init");
-    const restored = await sojourn(alone, ...restoring);
-    expect(restored.code, restored.stderr).toBe(0);
-  },
-);
-
-test("a restore of a lost VM stops if its host is revoked after the plan", async () => {
+test("a host that is revoked while it runs stops a restore after its plan, and restores no VM of a member", async () => {
   const cluster = await Cluster.start({ names: ["alpha", "beta"] });
   onTestFinished(() => cluster.stop());
   const [alpha, beta] = [cluster.host("alpha"), cluster.host("beta")];
@@ -190,6 +200,7 @@ test("a restore of a lost VM stops if its host is revoked after the plan", async
   expect((await sojourn(beta, "backup", "web", "--to", from)).code).toBe(0);
   await beta.call("destroy", WEB);
   await beta.call("purge", { ...WEB, onlyCopy: true });
+  const restoring = await backUpDb(alpha, beta);
 
   await using opened = new AsyncDisposableStack();
   const later = closingWith(opened);
@@ -206,41 +217,17 @@ test("a restore of a lost VM stops if its host is revoked after the plan", async
   const refused = expect(done).rejects.toThrow("no longer admits this host");
   await beta.call("confirm-restore", { id, isConfirmed: true });
   await refused;
-  expect((await beta.call("list", {})).filter(({ state }) => state !== "gone")).toEqual([]);
-});
-
-test("a revoked host gives no VM up, and revokes a member only by force and with a warning", async () => {
-  const cluster = await Cluster.start({ names: ["alpha", "beta"] });
-  onTestFinished(() => cluster.stop());
-  const [alpha, beta] = [cluster.host("alpha"), cluster.host("beta")];
-  await createDomain(alpha, "web", { fillBytes: MIB, vbdBytes: 4 * MIB, workload: "idle" });
-  await until("beta knows the VM", async () => (await beta.call("list", {})).length === 1);
-  await beta.kill9();
-  await alpha.call("revoke", { host: "beta" });
-  await beta.start();
-
-  expect(await sojourn(beta, "revoke", "alpha")).toMatchObject({
-    code: 2,
-    stderr: expect.stringContaining("no longer admits this host"),
-  });
-  await expect(beta.call("purge", WEB)).rejects.toMatchObject({
-    code: "PURGE_REFUSED",
-    message: expect.stringContaining("no longer admits this host"),
-  });
-  const { code, stdout } = await sojourn(beta, "revoke", "alpha", "--force");
-  expect(code).toBe(0);
-  expect(stdout).toContain("alpha may still run web");
-  expect(stdout).not.toContain("sojourn restore");
-  await alpha.call("destroy", WEB);
+  expect(
+    (await beta.call("list", {})).filter(({ name, state }) => name === "web" && state !== "gone"),
+  ).toEqual([]);
+  await expectNoRestore(beta, restoring);
 });
 
 test("a host that was excluded with another joins again with its key, and starts its VM", async () => {
   const cluster = await Cluster.start({ names: ["beta", "gamma", "delta"] });
   onTestFinished(() => cluster.stop());
-  const apart = await Cluster.start({ names: ["alpha"] });
-  onTestFinished(() => apart.stop());
   const [beta, gamma, delta] = [cluster.host("beta"), cluster.host("gamma"), cluster.host("delta")];
-  const alpha = await withNewKey(apart.host("alpha"), "join", await tokenOf(gamma));
+  const alpha = await joinedHost(gamma, "alpha");
   const aliveOn = async (host: ClusterHost) =>
     (await host.call("members", {})).filter(({ state }) => state === "alive").length;
   for (const host of [alpha, beta, delta])
@@ -276,10 +263,8 @@ test("a host that was excluded with another joins again with its key, and starts
 test("`revoke --with-admitted` is refused if the hosts together are a majority of a VM's voters", async () => {
   const cluster = await Cluster.start({ names: ["alpha", "beta"] });
   onTestFinished(() => cluster.stop());
-  const apart = await Cluster.start({ names: ["gamma"] });
-  onTestFinished(() => apart.stop());
   const [alpha, beta] = [cluster.host("alpha"), cluster.host("beta")];
-  const gamma = await withNewKey(apart.host("gamma"), "join", await tokenOf(beta));
+  const gamma = await joinedHost(beta, "gamma");
   for (const host of [alpha, gamma])
     await until(
       "all have met",

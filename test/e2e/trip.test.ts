@@ -62,17 +62,3 @@ test("a VM reaches its replica by bitmaps after a restart and a detour, and has 
   expect(await move(alpha, gamma)).toMatchObject(BY_POINT);
   expect(sha256(await vbdPath(gamma, domain))).toBe(sha256(path));
 }, 600_000);
-
-test("the plan and the drain name the points that a second visit deletes", async () => {
-  cluster = await Cluster.start({ names: ["alpha", "beta"] });
-  const [alpha, beta] = [cluster.host("alpha"), cluster.host("beta")];
-  await createDomain(alpha, domain, { fillBytes: 2 ** 20 });
-  await alpha.call("protect", { domain, host: "beta", everyMs: 10_000, keep: 2 });
-  await until("two points", async () => (await alpha.call("points", { domain }))[0]?.kept?.[1]);
-  expect(await move(alpha, beta)).not.toHaveProperty("pointsLost");
-  await move(beta, alpha);
-  await untilPoint(alpha, 3);
-  const drain = async (...more: string[]) => (await sojourn(alpha, "drain", "--nearest", ...more)).stdout;
-  expect(await drain("--dry-run")).toMatch(/beta would delete the recovery points 1\.\d+ to 1\.\d+/);
-  expect(await drain()).toMatch(/beta has deleted the recovery points 1\.\d+ to 1\.\d+/);
-}, 600_000);

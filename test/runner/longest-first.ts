@@ -5,7 +5,7 @@ import { BaseSequencer, type TestSpecification } from "vitest/node";
 
 /** A fresh clone has no times of an earlier run, and a file's size says little about its time. */
 const FIRST = [
-  "test/{e2e/{maintain,released,released-data,restart,qemu-conditions,libvirt*},node/hypervisors/libvirt/contract}.test.ts",
+  "test/{e2e/{maintain,released,released-data,restart,failover-leases,qemu-conditions,libvirt*},node/hypervisors/libvirt/contract}.test.ts",
   "test/{e2e,testnet,page,interop,simulation/points}/**",
 ];
 
