@@ -7,7 +7,7 @@ import { projects } from "./test/runner/projects.ts";
 export default defineConfig({
   test: {
     // Most of the time goes by in waiting for daemons: two workers leave two cores idle for half of it.
-    maxWorkers: Math.max(4, availableParallelism() - 1),
+    maxWorkers: Math.max(5, availableParallelism() - 1),
     globalSetup: ["test/runner/bundle.ts"],
     sequence: { sequencer: LongestFirst },
     ...(process.env.SOJOURN_NO_SKIPS === "1" && { reporters: ["default", new FileReport()] }),

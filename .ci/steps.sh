@@ -43,12 +43,6 @@ prepare() {
   done
 }
 
-# For labs that start many daemons: a bundle starts three times as fast as the sources.
-bundle() {
-  SOJOURN_DIST=.cache/bundle npm run build
-  export SOJOURN_BUNDLE="$PWD/.cache/bundle"
-}
-
 # `step COMMAND…` runs a command, and notes its time for the summary.
 step() {
   local begun=$SECONDS

@@ -132,7 +132,9 @@ test("a guarded domain migrates, stops, crashes, and runs on an operator's word 
     `\`sojourn migrate ${web} HOST\``,
   );
   const undo = ["setup", "--service", "--undo", "--yes", "--program", "/usr/bin/sojourn", "--data-dir", "/"];
-  expect((await runSojourn([...undo, "--root", alpha.dataDir])).stderr).toMatch(new RegExp(`still has VMs: .*${web}`));
+  expect((await runSojourn([...undo, "--root", alpha.dataDir])).stderr).toMatch(
+    new RegExp(`still has VMs: .*${web}`),
+  );
   await refusal(alpha, ["protect", web, "--failover", "--witness", "gama"], "HOST_UNKNOWN");
   await untilShown(alpha, isReady);
 

@@ -1,7 +1,7 @@
 /** Waits for another process: checks again and again, up to a time limit. */
 
 /** Each look costs the daemons CPU time. So the pause between two looks is a share of the time that has passed. */
-const POLL = { share: 0.1, msMin: 25, msMax: 250 };
+const POLL = { share: 0.1, msMin: 25, msMax: 500 };
 /** How long to wait by default. On a busy machine, the disk alone may hang for a large part of this time. */
 const WAIT_MAX_MS = 120_000;
 
