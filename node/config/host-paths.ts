@@ -62,6 +62,8 @@ export type HostPaths = {
   plainKeptMemory(domain: string): string;
   /** The file that records which VM settings each replica's host last accepted. */
   acceptedSettings(domain: string): string;
+  /** The hosts whose copies may be newer than disks that another program has written to. */
+  newerCopies(domain: string): string;
   /** The file that records which hosts the operator chose for the VM's replicas. */
   replicaChoices(domain: string): string;
   /** The file with the blocks that the VM's replicas lacked when it came to this host. */
@@ -106,6 +108,7 @@ export function hostPaths(dataDir: string): HostPaths {
     undoLog: (domain, vbd, name) => join(domainFolder(domain), `${vbd}.undo-${name}`),
     keptMemory: (domain) => join(domainFolder(domain), "memory.encrypted"),
     plainKeptMemory: (domain) => join(domainFolder(domain), "memory.kept"),
+    newerCopies: (domain) => join(domainFolder(domain), "newer-copies.json"),
     acceptedSettings: (domain) => join(domainFolder(domain), "accepted-settings.json"),
     replicaChoices: (domain) => join(domainFolder(domain), "replica-choices.json"),
     lacks: (domain) => join(domainFolder(domain), "replicas-lack.json"),

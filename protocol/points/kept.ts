@@ -38,6 +38,12 @@ export function isSetBack(held: Point | undefined, next: Point): boolean {
   return held?.generation === next.generation && held.number >= next.number && !isSamePoint(held, next);
 }
 
+/** Whether the state is the point with this generation and number, or an earlier state. */
+export function isUpTo({ generation, point }: State, last: Pick<Point, "generation" | "number">): boolean {
+  if (point === undefined) return generation < last.generation;
+  return (point.generation - last.generation || point.number - last.number) <= 0;
+}
+
 export function isSameState(one: State, other: State): boolean {
   if (one.point !== undefined || other.point !== undefined) return isSamePoint(one.point, other.point);
   return one.generation === other.generation;

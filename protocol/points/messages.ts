@@ -23,6 +23,8 @@ export type PointSenderMessage =
   | { type: "hole"; ticket: number; vbd: VbdIndex; run: BlockRun }
   /** Says that the guest's file systems were frozen when the snapshot was taken. Sent before the message `point`. */
   | { type: "frozen" }
+  /** Another program has written to the VM's disks since this point or an earlier one, so the replica may be newer. */
+  | ({ type: "set-back" } & Pick<Point, "generation" | "number">)
   /** All blocks of the recovery point were sent and acknowledged. The replica is now at this point. */
   | ({ type: "point" } & Point);
 

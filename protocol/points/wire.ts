@@ -19,6 +19,19 @@ const SENDER_BODIES: MessageBodies<PointSenderMessage> = {
   exported: SOURCE_BODIES.exported,
   point: { number: 0x0201, write: writePoint, read: (from) => ({ type: "point", ...readPoint(from) }) },
   frozen: { number: 0x8202, write: () => undefined, read: () => ({ type: "frozen" }) },
+  "set-back": {
+    number: 0x8204,
+    write({ generation, number }, to) {
+      to.integer(generation);
+      to.integer(number);
+      return undefined;
+    },
+    read: (from) => ({
+      type: "set-back",
+      generation: from.integer("generation"),
+      number: from.integer("number"),
+    }),
+  },
   hole: {
     number: 0x0203,
     write({ ticket, vbd, run }, to) {

@@ -39,7 +39,7 @@ export function newerCopies({
     isUrgent: true,
     domain: name,
     host,
-    says: `The host of ${name} has gone back to an earlier state; ${host} keeps the later one, of ${timeOf(atMs)}, until ${timeOf(untilMs)}`,
+    says: `The host of ${name} has gone back to an earlier state, or another program has written to its disks; ${host} keeps the state of ${timeOf(atMs)} until ${timeOf(untilMs)}`,
     remedy: `${toType`sojourn backup ${name} --point ${point} --to FOLDER`} on ${host} saves its disks; ${toType`sojourn purge ${name}`} there deletes it, with the VM's other left-over files`,
   }));
 }

@@ -381,20 +381,21 @@ export class IncomingPoints {
     }
   }
 
-  /** Stores schedules that have changed between two points. */
+  /** Stores what the VM's host says between two points. */
   async #told(
     channel: Channel,
     { domain, generation, schedules }: Extract<SourceMessage, { type: "schedules" }>,
     rest: AsyncIterator<PointSenderMessage, unknown>,
   ): Promise<void> {
     const known = await this.#deps.metadata.domains.get(domain);
-    if (known?.owner === channel.peer && known.generation === generation) {
-      const told = { domain, owner: channel.peer, generation, schedules };
-      const isBusy = this.#jobs.list(["rollback", "purge"], domain).length > 0;
-      await (isBusy ? keepTerms : takeSchedules)(this.#deps, told);
-      const next = await rest.next();
-      if (!next.done && next.value.type === "exported") await keepExport(this.#deps, told);
-    }
+    const isOwner = known?.owner === channel.peer && known.generation === generation;
+    const told = { domain, owner: channel.peer, generation, schedules };
+    const isBusy = this.#jobs.list(["rollback", "purge"], domain).length > 0;
+    if (isOwner) await (isBusy ? keepTerms : takeSchedules)(this.#deps, told);
+    const next = await rest.next();
+    if (!next.done && next.value.type === "exported" && isOwner) await keepExport(this.#deps, told);
+    // Believe any member: this host may not have heard of the VM's last move, and only keeps a state for longer.
+    if (!next.done && next.value.type === "set-back") await this.#deps.kept.keepUpTo(domain, next.value);
     await channel.close();
   }
 

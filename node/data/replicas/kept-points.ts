@@ -8,9 +8,11 @@
  */
 
 import { randomUUID } from "node:crypto";
+import type { Point } from "../../../protocol/messages.ts";
 import {
   isSameState,
   isSetBack,
+  isUpTo,
   nameOfState,
   OWN_END_KEPT_MS,
   wantedOf,
@@ -21,6 +23,7 @@ import type { WritableFile } from "../../../storage/files/writable-file.ts";
 import type { OpenUndoLogs } from "../../../storage/logs/open-undo-logs.ts";
 import { hasMigration } from "../../../storage/metadata/journal-queries.ts";
 import type { Commit } from "../../../storage/metadata/migration-journal.ts";
+import { ownCopy } from "../../../storage/metadata/own-copy.ts";
 import type { HeldState, KeptPointsRecord, OlderState } from "../../../storage/metadata/point-records.ts";
 import { presentPoint } from "../../../storage/metadata/point-repository.ts";
 import type { DomainRecord, PointRecord, VbdRecord } from "../../../storage/metadata/records.ts";
@@ -136,23 +139,46 @@ export class KeptPoints {
   }
 
   /**
-   * Keeps the newest point for a week if the VM was adopted from an older state since. Call this before `owner`, which
+   * Keeps the newest state for a week if the VM was adopted from an older state since. Call this before `owner`, which
    * has proved that it has the VM, writes to the replica.
    */
   async keepIfLost(
     domain: string,
     { owner, generation }: { owner: string; generation: number },
   ): Promise<void> {
-    const { control, clock, log } = this.#deps;
-    const { point, ownEndUntilMs } = (await this.held(domain))?.newest ?? {};
-    if (point === undefined || point.generation >= generation || ownEndUntilMs !== undefined) return;
-    if (!(await control.isPointLost(domain, { owner, point }))) return;
-    const later = { ownEndUntilMs: clock.wallMs() + OWN_END_KEPT_MS, isLaterState: true as const };
-    await this.commit(domain, {}, (held) => ({ ...held, newest: { ...held.newest, ...later } }));
-    log.warn(
-      "a VM was taken over from an older state than a recovery point on this host; that point is kept",
-      { domain, point },
-    );
+    const newest = (await this.held(domain))?.newest;
+    if (newest === undefined || newest.ownEndUntilMs !== undefined) return;
+    // The end of a generation comes after all its points. The next generation began with it, so that has not lost it.
+    const { point = { generation: newest.generation, number: 0, atMs: Number.MAX_SAFE_INTEGER } } = newest;
+    if (point.generation + (newest.point ? 0 : 1) >= generation) return;
+    if (await this.#deps.control.isPointLost(domain, { owner, point }))
+      await this.#keepNewest(domain, (state) => isSameState(state, newest));
+  }
+
+  /** Keeps the newest state for a week if it is from before another program's write to the VM's own disks. */
+  keepUpTo(domain: string, last: Pick<Point, "generation" | "number">): Promise<void> {
+    return this.#keepNewest(domain, (state) => isUpTo(state, last));
+  }
+
+  #keepNewest(domain: string, isMeant: (state: HeldState) => boolean): Promise<void> {
+    return this.#change(domain, async () => {
+      const held = await heldStates(this.#deps, domain);
+      if (held === undefined || held.newest.ownEndUntilMs !== undefined || !isMeant(held.newest))
+        return undefined;
+      const facts = { domain, point: nameOfState(held.newest) };
+      this.#deps.log.warn("this host's copy may be newer than its VM, and is kept for a week", facts);
+      const keptPoints = { ...held, newest: this.#asLater(held.newest) };
+      const { known, label, point } = await ownCopy(this.#deps, domain);
+      if (point !== undefined) return { keptPoints };
+      // A copy that a migration has left has only its label, and kept states count only with a point record.
+      const whole = wholeOf(held.newest);
+      const record = { domain, source: known!.owner, state: stateFrom(randomUUID(), whole), whole };
+      return { keptPoints, point: { ...record, labelledAt: label!.updatedAt } };
+    });
+  }
+
+  #asLater(state: HeldState): HeldState {
+    return { ...state, ownEndUntilMs: this.#deps.clock.wallMs() + OWN_END_KEPT_MS, isLaterState: true };
   }
 
   /** Returns the VMs with a pin. A check does not count: it goes on after a reboot. */
@@ -188,7 +214,8 @@ export class KeptPoints {
   /**
    * Stores that the replica is complete at a newer state. `undo` and `logs` name the undo logs that lead back to the
    * previous state. `keep`: how many states to keep; undefined leaves that number unchanged. If the VM's host has gone
-   * back to an earlier state, the previous state may exist nowhere else, and stays for a week.
+   * back to an earlier state, the previous state may exist nowhere else, and stays for a week. A later state
+   * that equals the new one needs no keeping.
    */
   async advance(
     domain: string,
@@ -201,11 +228,11 @@ export class KeptPoints {
   ): Promise<void> {
     await this.#change(domain, async () => {
       const held = await heldStates(this.#deps, domain);
-      const isLater =
-        isSetBack(held?.newest.point, newest.point!) && back.logs.some(({ blocks }) => blocks > 0);
-      const ownEndUntilMs = this.#deps.clock.wallMs() + OWN_END_KEPT_MS;
-      const later = isLater && { ownEndUntilMs, isLaterState: true as const };
-      const all = held === undefined ? [] : [{ ...held.newest, ...back, ...later }, ...held.older];
+      const isSame = back.logs.every(({ blocks }) => blocks === 0);
+      let before = held?.newest;
+      if (before?.isLaterState && isSame) before = asOrdinary(before);
+      else if (before && !isSame && isSetBack(before.point, newest.point!)) before = this.#asLater(before);
+      const all = held === undefined ? [] : [{ ...before!, ...back }, ...held.older];
       const record = { domain, keep: keep ?? held?.keep ?? 1, newest, older: all };
       // Drop unwanted states at the old end right away: no older state needs their logs.
       const older = all.slice(0, all.findLastIndex(this.#staying(record)) + 1);
@@ -228,8 +255,7 @@ export class KeptPoints {
       const found = await heldStates(this.#deps, domain);
       if (found === undefined) return undefined;
       const held = { ...found, keep: Math.min(found.keep, keepMax) };
-      const { ownEndUntilMs, isLaterState: _isLater, ...ordinary } = held.newest;
-      const isEndGivenUp = ownEndUntilMs !== undefined && isGivenUp(held.newest);
+      const isEndGivenUp = held.newest.ownEndUntilMs !== undefined && isGivenUp(held.newest);
       const stays = this.#staying({ ...held, older: held.older.filter((state) => !isGivenUp(state)) });
       if (held.older.every(stays) && !isEndGivenUp) return undefined;
       const older: OlderState[] = [];
@@ -237,7 +263,7 @@ export class KeptPoints {
         if (stays(state)) older.unshift(state);
         else if (older[0] !== undefined) older[0] = await this.#absorb(domain, older[0], state);
       }
-      return { keptPoints: { ...held, older, ...(isEndGivenUp && { newest: ordinary }) } };
+      return { keptPoints: { ...held, older, ...(isEndGivenUp && { newest: asOrdinary(held.newest) }) } };
     });
   }
 
@@ -471,4 +497,8 @@ export class KeptPoints {
   #locked<T>(domain: string, work: () => Promise<T>): Promise<T> {
     return this.#deps.domains.locks.points.run(domain, work);
   }
+}
+
+function asOrdinary({ ownEndUntilMs: _untilMs, isLaterState: _isLater, ...state }: HeldState): HeldState {
+  return state;
 }

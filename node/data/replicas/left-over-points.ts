@@ -150,7 +150,7 @@ function reasonOf(state: HeldState, isScheduled: boolean): string {
   if (ownEndUntilMs === undefined)
     return `${point}, ${isScheduled ? "beyond --keep" : "of a replication that has ended"}`;
   const what = isLaterState
-    ? "from before the VM's host went back to an earlier state"
+    ? "which may be later than the VM's own state"
     : "this host's last state before another host adopted the VM";
   return `${point}, ${what}, kept until ${new Date(ownEndUntilMs).toISOString().slice(0, 10)}`;
 }

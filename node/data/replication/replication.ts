@@ -28,12 +28,13 @@ import { RateLimiter } from "../transfer/rate-limiter.ts";
 import { asLastAccepted, noteAccepted } from "./accepted-settings.ts";
 import { greet, tellSchedules } from "./keeper-requests.ts";
 import type { LackingCopies } from "./lacking-copies.ts";
+import { NewerCopies } from "./newer-copies.ts";
 import { OutgoingPoint, type OutgoingPointDeps } from "./outgoing-point.ts";
 import { ownEndOf } from "./own-end.ts";
 import { PointSources } from "./point-sources.ts";
 import { PointRefused } from "./point-talk.ts";
 import { afterLayers, type ReplicaLayersDeps } from "./replica-layers.ts";
-import { type CheckDeps, hasLostPoint, isAmong, pointsCountOf, replacedProblem } from "./resting-checks.ts";
+import { type CheckDeps, hasLostPoint, isAmong, pointsCountOf } from "./resting-checks.ts";
 import {
   isScheduled,
   isTooOldForFailover,
@@ -74,6 +75,7 @@ const RETRY_MS = 15_000;
 const DEFAULT_EVERY_MS = 60_000;
 
 export class Replication {
+  readonly newerCopies: NewerCopies;
   readonly #deps: ReplicationDeps;
   readonly #sources: PointSources;
   readonly #schedules = new Map<string, Map<string, Schedule>>();
@@ -89,6 +91,8 @@ export class Replication {
   constructor(deps: ReplicationDeps) {
     this.#deps = deps;
     this.#sources = new PointSources(deps);
+    this.newerCopies = new NewerCopies(deps);
+    deps.domains.vbds.onForeignWrite = (record) => this.newerCopies.noteWrite(record);
     deps.domains.jobs.onFinish = (domain) => this.#plan(domain);
   }
 
@@ -178,8 +182,7 @@ export class Replication {
     const schedule = this.#schedule(record, more);
     // A point from before the last adoption cannot be used for failover, so send a new one at once.
     if (isOffState(domain.state) || (point !== undefined && point.generation < domain.generation)) {
-      const isAsked = isOffState(domain.state);
-      Object.assign(schedule, { isAsked, dueAtMs: this.#deps.clock.nowMs() });
+      Object.assign(schedule, { checkAtMs: 0, dueAtMs: this.#deps.clock.nowMs() });
       this.#plan(id);
     }
     await stored;
@@ -537,17 +540,11 @@ export class Replication {
       this.#forget(id);
       return "the VM has left this host";
     }
-    const isAsked = schedule.isAsked === true;
-    schedule.isAsked = false;
-    if (isAsked) schedule.checkAtMs = 0;
     const hasOtherDisks = await untilAborted(domains.disks.prepare(known), signal);
     const isLast =
       isOffState(known.state) && !hasOtherDisks && (await this.#sources.isLast(known, host, point));
     schedule.isLast = isLast && (await this.#isStillThere(schedule, signal));
     if (schedule.isLast) return undefined;
-    const mayBeNewer = isOffState(known.state) && point !== undefined && !isAsked;
-    const replaced = mayBeNewer ? await replacedProblem(this.#deps, known, host) : undefined;
-    if (replaced !== undefined) return replaced;
     try {
       const problem = await this.#sendAs(() => this.#described(id), schedule, signal);
       schedule.refusedSettings = undefined;
@@ -607,6 +604,7 @@ export class Replication {
   ): Promise<Point> {
     const { changed } = this.#deps;
     const { record: protection, limiter, more } = schedule;
+    await this.newerCopies.tell(domain, protection.host, signal);
     const point = new OutgoingPoint(this.#deps, {
       domain,
       protection,

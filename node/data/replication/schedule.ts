@@ -45,8 +45,6 @@ export type Schedule = {
   checkAtMs?: number;
   /** A failed migration may have overwritten the replica's point, and the replica's host has not answered since. */
   isPointInDoubt?: boolean;
-  /** The operator has typed `protect` while the VM was off, so even a replaced disk is sent. */
-  isAsked?: boolean;
   /** Only one point is sent, ahead of a migration. The record is stored as that of an ended replication. */
   isOnce?: true;
   /** How fast the last point was sent, and why the guest's file systems were not frozen for it. */

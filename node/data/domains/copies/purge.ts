@@ -43,7 +43,12 @@ export async function removeDomain(
     left.push(...kept.map((copy) => copy.path).filter((copy) => !isMissing(copy)));
     for (const log of [paths.dirtyLog(id, name), paths.presenceLog(id, name)]) await rm(log, { force: true });
   }
-  const ofReplicas = [paths.acceptedSettings(id), paths.replicaChoices(id), paths.lacks(id)];
+  const ofReplicas = [
+    paths.acceptedSettings(id),
+    paths.replicaChoices(id),
+    paths.lacks(id),
+    paths.newerCopies(id),
+  ];
   for (const file of [paths.keptMemory(id), paths.guestFiles(id), ...ofReplicas])
     await rm(file, { force: true });
   await removeUndoLogs(paths, id);

@@ -48,7 +48,7 @@ import {
 } from "./guest-files.ts";
 import { HostSums } from "./host-sums.ts";
 import { shortenClosed, withFormats } from "./qcow2-vbds.ts";
-import { changeOf, identifiedAsHeld } from "./vbd-identity.ts";
+import { changeOf, identifiedAsHeld, wasWritten } from "./vbd-identity.ts";
 
 export type HostVbdsDeps = DataDeps<"self" | "hostName" | "metadata" | "paths" | "clock" | "log"> & {
   hypervisors: ReadonlyMap<string, Hypervisor>;
@@ -62,6 +62,8 @@ type LateContexts = { contexts?: NonNullable<NbdAttachmentOptions["contexts"]> }
 export class HostVbds {
   /** Called when disks of a VM on this host were renamed, with each new name by the former one. Never rejects. */
   onRename: (domain: string, names: ReadonlyMap<string, string>) => Promise<void> = async () => undefined;
+  /** Awaited before the disks of a VM that is off are opened, if another program has written to them. */
+  onForeignWrite: (record: DomainRecord) => Promise<void> = async () => undefined;
   readonly #deps: HostVbdsDeps;
   readonly #attachments = new Map<string, Attachment>();
   readonly #late = new WeakMap<Attachment, LateContexts>();
@@ -216,7 +218,19 @@ export class HostVbds {
       domain: record.id,
       doubts,
     });
+    // A file that is missing or unreadable counts too: another one will take its place.
+    const others = await Promise.all(
+      (await this.vbdsOf(record)).map((vbd) => this.#hasOtherData(vbd).catch(() => true)),
+    );
+    if (others.includes(true)) await this.onForeignWrite(record);
     return doubts;
+  }
+
+  /** A crash leaves no identity. The gate's note then still shows another file. */
+  async #hasOtherData(vbd: VbdRecord): Promise<boolean> {
+    return vbd.identity === undefined
+      ? (await this.gate.examine(vbd)).foreign !== undefined
+      : wasWritten(vbd);
   }
 
   /**

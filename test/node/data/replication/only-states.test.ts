@@ -1,6 +1,6 @@
 /** No step deletes a state of a VM's disks that exists nowhere else. */
 
-import { readFileSync } from "node:fs";
+import { readFileSync, utimesSync, writeFileSync } from "node:fs";
 import { describe, expect, test } from "vitest";
 import { disown } from "../../../../node/control/recovery/repair.ts";
 import { BLOCK_SIZE_BYTES } from "../../../../protocol/units.ts";
@@ -94,3 +94,55 @@ describe.each(["stopped", "crashed"])(
     });
   },
 );
+
+describe("after an older image was copied over a stopped VM's disk,", () => {
+  const putBack = async (host: RunningHost, id: string) =>
+    writeFileSync(await host.pathOf(id), Buffer.alloc(1), { flag: "r+" });
+
+  test.each(["nothing else", "a start", "a restart of the daemon"])(
+    "the replica's point stays through %s",
+    async (what) => {
+      const { alpha, beta, gamma, id } = await replicated(1);
+      await alpha.service.domains.halt(id);
+      await alpha.point(id);
+      const [last] = Object.keys(await statesOn(beta, id));
+      await putBack(alpha, id);
+      if (what === "a start") await alpha.service.domains.start(id);
+      if (what === "a restart of the daemon") {
+        // `plan` opens the disks like this.
+        await alpha.parts.domains.writesNow(await alpha.parts.domains.mine(id));
+        await alpha.restart();
+      }
+      const owner = what === "a move to a third host" ? gamma : alpha;
+      if (owner === gamma) await alpha.migrate(id, gamma);
+      await owner.point(id);
+      await owner.point(id);
+      const { [last!]: kept, ...others } = await statesOn(beta, id);
+      expect([kept, Object.values(others)]).toEqual([1, [0]]);
+    },
+  );
+
+  test("no point is kept if the contents are the same", async () => {
+    const { alpha, beta, id } = await replicated(1);
+    await alpha.service.domains.halt(id);
+    await alpha.point(id);
+    utimesSync(await alpha.pathOf(id), 1, 1);
+    await alpha.point(id);
+    expect(await statesOn(beta, id)).toEqual({ "1.3": 1 });
+  });
+});
+
+test("a former host keeps its copy if an adoption has lost that generation", async () => {
+  const asked: number[] = [];
+  const isPointLost = async (_id: string, { point }: { point: { generation: number } }) =>
+    asked.push(point.generation) > 0;
+  const { alpha, beta, gamma } = await startHosts({ control: { isPointLost } });
+  const id = await alpha.create();
+  await alpha.migrate(id, beta);
+  await beta.write(id, { block: 0, byte: 2 });
+  await beta.migrate(id, gamma);
+  await gamma.stop();
+  await alpha.adopt(id, { heard: 3 });
+  await alpha.migrate(id, beta);
+  expect([asked, await statesOn(beta, id)]).toEqual([[2], { "2.end": 2 }]);
+});

@@ -1,6 +1,6 @@
 /** Tests when a host sends points of its domains, and what `protect` refuses. */
 
-import { rmSync, writeFileSync } from "node:fs";
+import { rmSync } from "node:fs";
 import { afterEach, beforeEach, expect, onTestFinished, test } from "vitest";
 import { snapshotRunning } from "../../../../node/data/backup/own-snapshot.ts";
 import { filesIn, removeItems } from "../../../../node/data/domains/copies/left-over-items.ts";
@@ -52,19 +52,6 @@ async function protectOff(): Promise<void> {
   await protect(20);
   await expect.poll(() => look()?.isLast).toBe(true);
 }
-
-test("a disk that was replaced while the domain is off overwrites the copy only after another `protect`", async () => {
-  await protectOff();
-  const before = hosts.beta.disks();
-  await hosts.alpha.domains.jobs.run({ id: ID }, "change", async () =>
-    writeFileSync(hosts.alpha.paths.vbdFile(ID, "root"), Buffer.alloc(before[0]!.length, 7)),
-  );
-  await expect.poll(() => look()?.problem).toContain("`sojourn protect web --on beta`");
-  expect(hosts.beta.disks()[0]!.equals(before[0]!)).toBe(true);
-  await protect(20);
-  await expect.poll(() => look()?.isLast).toBe(true);
-  expect(hosts.beta.disks()[0]!.equals(hosts.alpha.disks()[0]!)).toBe(true);
-});
 
 test.each(["an hour", "`protect`"])(
   "a lost copy of a domain that is off is made again after %s",
