@@ -13,16 +13,6 @@ export function hostNameOf({ self, hostName, peers }: Names, host: string): stri
   return host === self ? hostName : peers.nameOf(host);
 }
 
-/** Whether the host is no member any more, and a member has its name. People would take its copies for the member's. */
-export function isFormerNamesake(
-  { self, hostName, peers }: Pick<ApiDeps, "self" | "hostName" | "peers">,
-  host: string,
-): boolean {
-  if (host === self || peers.isMember(host)) return false;
-  const name = peers.nameOf(host);
-  return name === hostName || peers.views().some((peer) => peer.hostName === name);
-}
-
 /**
  * Finds this host or another member by its name or id. Throws HOST_UNKNOWN, and HOST_AMBIGUOUS if the text fits
  * several of them.

@@ -14,6 +14,14 @@ export type KnownCopy = Pick<ReplicaRecord, "host" | "generation" | "updatedAt">
   isPoint?: true;
 };
 
+/** Leaves out the copies of hosts that were revoked or have left: no VM can be got back from them. */
+export function onMembers<Copy extends { host: string }>(
+  copies: readonly Copy[],
+  membership: { isMember(host: string): boolean },
+): Copy[] {
+  return copies.filter(({ host }) => membership.isMember(host));
+}
+
 /** Returns one entry for each host with a complete copy, the newest copy first. All records must be of one VM. */
 export function copiesOf(
   replicas: readonly ReplicaRecord[],

@@ -109,14 +109,13 @@ test("a revoked host boots no VM that has a replica, says why, and its remedy le
   await alone.call("destroy", WEB);
 });
 
-test("the copy of a revoked host is listed with its true age, until a member has that host's name", async () => {
+test("a left-over copy is listed with its true age, and by no command once its host is revoked", async () => {
   const cluster = await Cluster.start({ names: ["beta", "alpha", "gamma"] });
   onTestFinished(() => cluster.stop());
   const [alpha, beta, gamma] = [cluster.host("alpha"), cluster.host("beta"), cluster.host("gamma")];
   await createDomain(alpha, "web", { fillBytes: MIB, vbdBytes: 4 * MIB, workload: "idle" });
   await alpha.call("migrate", { ...WEB, to: "beta" });
   const leftAtMs = Date.now();
-  expect(await sojourn(beta, "revoke", "alpha")).toMatchObject({ code: 0 });
   await beta.call("migrate", { ...WEB, to: "gamma" });
   const onAlpha = async (host: ClusterHost) =>
     (await host.call("show", WEB)).replicas.find(({ hostName }) => hostName === "alpha");
@@ -128,9 +127,14 @@ test("the copy of a revoked host is listed with its true age, until a member has
   });
   expect(await onAlpha(gamma)).toMatchObject({ generation: 1 });
 
-  await withNewKey(alpha, "join", await tokenOf(beta));
-  for (const host of [gamma, beta]) await expect.poll(() => onAlpha(host)).toBeUndefined();
+  expect(await sojourn(beta, "revoke", "alpha")).toMatchObject({ code: 0 });
+  for (const host of [gamma, beta]) {
+    await expect.poll(() => onAlpha(host)).toBeUndefined();
+    for (const command of ["list", "replicas"])
+      expect((await sojourn(host, command)).stdout).not.toContain("alpha");
+  }
   await gamma.call("destroy", WEB);
+  expect(await gamma.call("purge", { ...WEB, onlyCopy: true })).toMatchObject({ replicas: ["beta"] });
 });
 
 test("a lost site's revoked hosts boot no such VM, although they find each other", async () => {

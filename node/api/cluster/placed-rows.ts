@@ -1,11 +1,12 @@
 /** Shows VMs on other hosts in the form that the control API returns. The data comes from what these hosts publish. */
 
 import type { Placement } from "../../../protocol/placement.ts";
+import { onMembers } from "../../../storage/metadata/known-copies.ts";
 import type { DomainRow, DomainRowState, ReplicaSummary } from "../../contract/api.ts";
 import type { HostMembership } from "../../control/membership/host-membership.ts";
 import type { DomainView } from "../../control/placement/host-placements.ts";
 import type { ApiDeps } from "../deps.ts";
-import { hostNameOf, isFormerNamesake, type Names } from "../names.ts";
+import { hostNameOf, type Names } from "../names.ts";
 
 type Twins = Names & { membership: Pick<HostMembership, "isTwice"> };
 
@@ -52,11 +53,10 @@ export function placedAgeSeconds(
 }
 
 export function placedReplicas(
-  names: Pick<ApiDeps, "self" | "hostName" | "peers">,
+  names: Pick<ApiDeps, "self" | "hostName" | "peers" | "membership">,
   { replicas, generation: present }: Placement,
 ): ReplicaSummary[] {
-  const shown = replicas.filter(({ host }) => !isFormerNamesake(names, host));
-  return shown.map(({ host, generation, atMs, dirtyBlocks }) => ({
+  return onMembers(replicas, names.membership).map(({ host, generation, atMs, dirtyBlocks }) => ({
     hostName: hostNameOf(names, host),
     generation,
     ageSeconds: Math.max(0, (Date.now() - atMs) / 1000),

@@ -182,7 +182,7 @@ async function withGuestSizes(
  * The user may have restored the disk on purpose, but has to learn that another host has a newer copy.
  */
 async function replacedDisks(
-  deps: Pick<ApiDeps, "self" | "hostName" | "peers" | "metadata">,
+  deps: Pick<ApiDeps, "self" | "hostName" | "peers" | "metadata" | "membership">,
   domain: string,
 ): Promise<string[]> {
   const [newest] = await knownCopies(deps, domain);

@@ -5,14 +5,19 @@
 
 import { BLOCK_SIZE_BYTES } from "../../../protocol/units.ts";
 import { hangingAmong, isAsked } from "../../../storage/files/hanging-disks.ts";
-import { copiesOf, datedReplicas, type KnownCopy } from "../../../storage/metadata/known-copies.ts";
+import {
+  copiesOf,
+  datedReplicas,
+  type KnownCopy,
+  onMembers,
+} from "../../../storage/metadata/known-copies.ts";
 import { presentPoint } from "../../../storage/metadata/point-repository.ts";
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
 import type { DomainRow, ReplicaSummary } from "../../contract/api.ts";
 import { nodeErrorOf } from "../../errors/told-errors.ts";
 import type { DomainReport, FullDomainReport, ReportRequest } from "../../ipc/data-side.ts";
 import type { ApiDeps } from "../deps.ts";
-import { hostNameOf, isFormerNamesake } from "../names.ts";
+import { hostNameOf } from "../names.ts";
 import { behindBytesOf } from "../replication/replication-rows.ts";
 import { olderRow } from "./older-rows.ts";
 
@@ -42,9 +47,7 @@ export async function reportsOf(
   const replicas = Map.groupBy(await datedReplicas(metadata, only?.id), ({ domain }) => domain);
   const replications = Map.groupBy(await metadata.replications.list(only?.id), ({ domain }) => domain);
   const known = records.map(({ id, owner }) =>
-    copiesOf(replicas.get(id) ?? [], replications.get(id) ?? []).filter(
-      ({ host }) => host !== owner && !isFormerNamesake(deps, host),
-    ),
+    copiesOf(replicas.get(id) ?? [], replications.get(id) ?? []).filter(({ host }) => host !== owner),
   );
   const withPoints = new Set((await metadata.points.list()).map(({ domain }) => domain));
   const asked = records.map((record, index) => {
@@ -70,7 +73,8 @@ export async function reportsOf(
       ...freshCopies(deps, look),
       ...(withPoints.has(record.id) ? await ownPoint(deps, record) : []),
     ];
-    const copies = [...fresh, ...left.filter(({ host }) => fresh.every((copy) => copy.host !== host))];
+    const all = [...fresh, ...left.filter(({ host }) => fresh.every((copy) => copy.host !== host))];
+    const copies = onMembers(all, deps.membership);
     const isSaidHere = record.owner === self || placements.view(record.id)?.claim.host === self;
     const older = isSaidHere ? await olderRow(deps, record) : {};
     return { record, look, copies, older, writtenBlocks: look?.lacking[left.length] };

@@ -30,7 +30,7 @@ async function stage(record: DomainRecord, deps: Partial<PurgeDeps>) {
     self: "self",
     metadata,
     peers: { nameOf: (host: string) => host },
-    membership: { statusOf: () => "alive" },
+    membership: { statusOf: () => "alive", isMember: () => true },
     placements: { view: () => undefined },
     recovery: { unfenced: async () => undefined },
     failover: { end: async () => undefined },
