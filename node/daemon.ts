@@ -51,6 +51,7 @@ import { DataProcess } from "./control/data-process.ts";
 import { Failover } from "./control/failover/failover.ts";
 import { failoverDeps } from "./control/failover/failover-deps.ts";
 import { LeaseBypass } from "./control/failover/lease-bypass.ts";
+import { StaleReplicas } from "./control/failover/stale-replicas.ts";
 import { HostShutdown } from "./control/host-shutdown.ts";
 import { HostMaintain } from "./control/maintain/host-maintain.ts";
 import { ClusterClock } from "./control/membership/cluster-clock.ts";
@@ -205,6 +206,7 @@ function buildDeps(host: Host): DaemonDeps {
       admission: () => cluster.snapshot(),
       peers,
       links,
+      verdictOn: (host) => gossip.versions.verdictOn(host),
       askToDial: (host, nonce) => gossip.dialBack.askForBulk(host, nonce),
       meetings: gossip.reach.forData,
       mayRun: (domain) => recovery.mayRun(domain),
@@ -244,7 +246,12 @@ function buildDeps(host: Host): DaemonDeps {
   host.shutdown.isServiced = () => maintain.isGoingDown(hostId);
   const { recovery, failover } = buildOwnership(host, { gossip, data, maintain });
   const nameOf = (member: string): string => peers.nameOf(member);
-  const commands = new CommandSender({ links: gossip.links, nowMs: clock.nowMs, nameOf });
+  const commands = new CommandSender({
+    links: gossip.links,
+    versions: gossip.versions,
+    nowMs: clock.nowMs,
+    nameOf,
+  });
   const reader = new FarReader({ links: gossip.links, nameOf });
   const moves = new DomainMoves({
     ...names,
@@ -290,6 +297,10 @@ function buildOwnership(
       ...local,
       ...leasing,
       shutdown,
+      stale: new StaleReplicas(
+        { self: identity.hostId, metadata, log, versions: gossip.versions },
+        join(paths.dataDir, "stale-replicas.json"),
+      ),
       mayRun: (id) => recovery.mayRun(id),
       isExcluded,
       isExpectedBack: (member) => maintain.isExpectedBack(member),
@@ -353,6 +364,7 @@ function buildApi(host: Host, built: DaemonDeps, { usableKinds, doubts }: Known)
     },
     data: () => data.service(),
     labels: gossip.labels,
+    versions: gossip.versions,
     reach: gossip.reach,
     narrowPaths: () => data.narrowPaths(),
     portsProblem: () => built.ports?.problem,
@@ -372,6 +384,7 @@ function buildApi(host: Host, built: DaemonDeps, { usableKinds, doubts }: Known)
     httpUrl: () => http.url,
     httpTaken: () => http.takenAddress,
     dataRestarts: () => data.restarts,
+    dataDownMs: () => data.downMs,
     doubts: async () => [...doubts, ...(await doubtsOfHooks(config)), ...(await doubtsOfPrograms(config))],
     checkKernels: (domain) => refuseOpenKernels(config, domain),
     stop: () => stopped.resolve(),
@@ -386,6 +399,7 @@ function buildApi(host: Host, built: DaemonDeps, { usableKinds, doubts }: Known)
   const taker = new CommandTaker({
     hostName,
     allowed,
+    versions: gossip.versions,
     dispatcher,
     nowMs: systemClock.nowMs,
     nameOf: nameOfHost,
@@ -446,10 +460,11 @@ function buildAnswers(
     }),
     hears: () => heardBy(gossip.membership),
     moves: (peer) => data.service().plans.movesTo(peer),
-    probe: async (peer, { domain, generation, bytesNeeded }) =>
-      shutdown.obstacle !== undefined
-        ? { refusal: shutdown.obstacle }
-        : data.service().migrations.probe({ domain, generation, bytesNeeded, source: peer }),
+    probe: async (peer, { domain, generation, bytesNeeded }) => {
+      const refusal = shutdown.obstacle ?? (await gossip.versions.whyRefused(peer));
+      if (refusal !== undefined) return { refusal };
+      return data.service().migrations.probe({ domain, generation, bytesNeeded, source: peer });
+    },
     differences: async (needy) =>
       shutdown.obstacle !== undefined
         ? [{ text: shutdown.obstacle, isFatal: true }]
@@ -490,7 +505,8 @@ function inOrder(host: Host, deps: DaemonDeps, api: Api): Part[] {
         await recovery.serve(network);
         await failover.serve(network);
         await api.serve();
-        await cluster.attach({ network, peers: gossip.peers, data, reach: gossip.reach });
+        const { peers, reach, versions } = gossip;
+        await cluster.attach({ network, peers, data, reach, versions });
       },
       stop: () => recovery.stop().then(() => cluster.stop()),
     },

@@ -19,6 +19,7 @@ import type { HostMaintain } from "../control/maintain/host-maintain.ts";
 import type { ClusterClock } from "../control/membership/cluster-clock.ts";
 import type { HostMembership } from "../control/membership/host-membership.ts";
 import type { HostNetworks } from "../control/networks/host-networks.ts";
+import type { HostVersions } from "../control/peers/host-versions.ts";
 import type { Peers } from "../control/peers/peers.ts";
 import type { HostPlacements } from "../control/placement/host-placements.ts";
 import type { Reach } from "../control/reach/reach.ts";
@@ -42,6 +43,7 @@ export type ApiDeps = {
   cluster: Cluster;
   hostCluster: Pick<HostCluster, "invite" | "join" | "compareOperator">;
   peers: Peers;
+  versions: Pick<HostVersions, "refuse" | "survey" | "verdictOn">;
   /** Knows how to reach hosts behind NAT, and what this host relays. */
   reach: Reach;
   membership: HostMembership;
@@ -89,6 +91,8 @@ export type ApiDeps = {
   doubts(): Promise<readonly Doubt[]>;
   /** How often the data process has died since the daemon's start. */
   dataRestarts(): number;
+  /** How long the data process has been restarting; 0 while it runs. */
+  dataDownMs(): number;
   log: Log;
   /**
    * Returns the data process's methods. Call this anew for each use, because a restarted data process has a

@@ -14,11 +14,13 @@ import type { Log } from "../system/log.ts";
 import { hostSigner, hostVerifier } from "../transport/host-signer.ts";
 import type { Identity } from "../transport/identity.ts";
 import { verifyByHost } from "../transport/signing.ts";
+import { RELEASE } from "../version.ts";
 import { ClusterLabels } from "./labels/cluster-labels.ts";
 import { LABELS_PURPOSE } from "./labels/signed-labels.ts";
 import type { GossipClock } from "./membership/cluster-clock.ts";
 import { HostMembership } from "./membership/host-membership.ts";
 import { HostDialBack } from "./peers/dial-back.ts";
+import { HostVersions } from "./peers/host-versions.ts";
 import { Links } from "./peers/links.ts";
 import { Peers } from "./peers/peers.ts";
 import { Redial } from "./peers/redial.ts";
@@ -50,9 +52,11 @@ export class ClusterView {
   readonly placements: HostPlacements;
   readonly labels: ClusterLabels;
   readonly peers: Peers;
+  readonly versions: HostVersions;
   readonly dialBack: HostDialBack;
   readonly redial: Redial;
   readonly reach: Reach;
+  readonly #network: MeetingNetwork;
 
   constructor(deps: GossipDeps, config: NodeConfig) {
     const { identity, network, metadata, clock, log, describe } = deps;
@@ -61,7 +65,8 @@ export class ClusterView {
     // Longest time that a dial may take. A host that needs more time to answer counts as dead anyway.
     const dialTimeoutMs = timings.probeIntervalMs + 2 * timings.probeTimeoutMs;
     this.links = new Links({ network, clock }, { dialTimeoutMs });
-    this.peers = new Peers({ links: this.links, clock, log });
+    this.peers = new Peers({ links: this.links, clock, log, refuse: (host) => this.versions.refuse(host) });
+    this.#network = network;
     this.membership = new HostMembership(
       {
         self,
@@ -93,6 +98,7 @@ export class ClusterView {
       { exchangeEveryMs: config.membership.placementExchangeMs, openTimeoutMs: dialTimeoutMs },
     );
     this.labels = this.#buildLabels(deps);
+    this.versions = this.#buildVersions(log, config);
     const members = (): string[] => this.peers.views().map(({ host }) => host);
     this.reach = new Reach(
       {
@@ -151,6 +157,7 @@ export class ClusterView {
    * them missing.
    */
   async serve(): Promise<void> {
+    await this.versions.serve(this.#network);
     await this.membership.serve();
     await this.placements.serve();
     await this.labels.start();
@@ -159,6 +166,7 @@ export class ClusterView {
 
   /** Starts the gossip. Call it when the network listens and the member list was read. */
   async start(): Promise<void> {
+    this.versions.start();
     await this.placements.start();
     await this.membership.start();
     this.redial.start();
@@ -171,6 +179,14 @@ export class ClusterView {
     await this.membership.stop();
     await this.placements.stop();
     await this.labels.stop();
+  }
+
+  #buildVersions(log: Log, { name, dataDir }: NodeConfig): HostVersions {
+    const { links, membership } = this;
+    return new HostVersions(
+      { own: { ...RELEASE, name }, links, membership, log, nameOf: (host) => this.peers.nameOf(host) },
+      join(dataDir, "refused-versions.json"),
+    );
   }
 
   #buildLabels({ identity, network, metadata, clock, log }: GossipDeps): ClusterLabels {

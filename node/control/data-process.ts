@@ -68,6 +68,7 @@ export class DataProcess {
   #stopping = false;
   #failures = 0;
   #restarts = 0;
+  #downSinceMs: number | undefined;
 
   constructor({ log, ...served }: { log: Log } & ControlSide, options: DataProcessOptions) {
     this.#log = log;
@@ -82,6 +83,11 @@ export class DataProcess {
   /** How often the data process has died. */
   get restarts(): number {
     return this.#restarts;
+  }
+
+  /** How long no data process has been ready; 0 while one is. */
+  get downMs(): number {
+    return this.#downSinceMs === undefined ? 0 : performance.now() - this.#downSinceMs;
   }
 
   /** The addresses at which this host accepts disk and memory data from other hosts. */
@@ -173,6 +179,7 @@ export class DataProcess {
     // beginning.
     await ready.promise;
     this.#rpc = rpc;
+    this.#downSinceMs = undefined;
     // Send the list of admitted hosts again: it may have changed since the data process asked for it at its
     // start.
     this.admit(await this.#served.admission());
@@ -198,6 +205,7 @@ export class DataProcess {
     if (this.#child !== child || this.#stopping || this.#rpc === undefined) return;
     this.#failures += 1;
     this.#restarts += 1;
+    this.#downSinceMs ??= performance.now();
     this.#log.error("the data process died; disk I/O through the daemon waits for its restart", {
       how,
       failures: this.#failures,

@@ -56,6 +56,7 @@ import type { Comparison, ComparisonGuard } from "./transfer/block-reader.ts";
 import { HostLanes } from "./transfer/lanes/host-lanes.ts";
 import { lanePolicy } from "./transfer/lanes/policy.ts";
 import { ReceptionRoom } from "./transfer/reception-room.ts";
+import { VersionGate } from "./version-gate.ts";
 
 /**
  * How often the daemon asks QEMU and the kernel which blocks the guests have written, which costs the guests nothing
@@ -78,6 +79,7 @@ export type DataHost = DataDeps<"self" | "clock" | "log" | "faults"> & {
 /** The parts that are the same for all VMs. */
 type HostDeps = DataHost &
   DataDeps & {
+    network: VersionGate;
     networksAllowed?: readonly string[];
     templates?: readonly string[];
     /** The parts that are told when a VM's record has changed. */
@@ -130,7 +132,8 @@ export function buildParts(host: DataHost): DataParts {
 }
 
 function buildHost(host: DataHost): HostDeps {
-  const { config, self, control, network, clock, log, faults } = host;
+  const { config, self, control, clock, log, faults } = host;
+  const network = new VersionGate(host.network, control);
   const paths = hostPaths(config.dataDir);
   mkdirSync(dirname(paths.nbdSocket), { recursive: true, mode: 0o700 });
   const watchers: HostDeps["watchers"] = [];
@@ -155,6 +158,7 @@ function buildHost(host: DataHost): HostDeps {
   const { stallTimeoutMs } = config.migration;
   return {
     ...host,
+    network,
     hostName: config.name,
     ...(config.migration.networksAllowed && { networksAllowed: config.migration.networksAllowed }),
     ...(config.migration.templates && { templates: config.migration.templates }),
@@ -204,7 +208,10 @@ function buildDomains(host: HostDeps): DataParts {
     },
     disksOf: async (domain) => domains.vbds.vbdsOf((await host.metadata.domains.get(domain))!),
     window: {
-      begin: (domain) => domains.endsNext(domain),
+      begin: async (domain) => {
+        await domains.startUp.postponed(domain);
+        await domains.endsNext(domain);
+      },
       end: (domain) => domains.endWindow(domain),
     },
   });

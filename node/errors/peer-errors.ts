@@ -1,9 +1,24 @@
 /** Errors of the other hosts: they cannot be reached, refuse, or have another version. */
 
 import { toType } from "../../protocol/command-text.ts";
+import type { VersionGap } from "../../protocol/versions.ts";
 import { entry } from "./error-entry.ts";
 
+export function gapText({ older, oldest }: VersionGap): string {
+  return `${older} runs a Sojourn before ${oldest}`;
+}
+
+export function gapRemedy({ older, oldest, version }: VersionGap): string {
+  return `update ${older} to ${oldest}, or stop its VMs and install ${version}`;
+}
+
 export const PEER_ERRORS = {
+  HOST_TOO_OLD: entry<VersionGap>(
+    1,
+    "One of two hosts is more than one release behind the other.",
+    (gap) => `${gapText(gap)}, which is too old for ${gap.newer}`,
+    gapRemedy,
+  ),
   PEER_UNREACHABLE: entry<{ host: string; reason: string; remedy?: string }>(
     1,
     "A host cannot be reached.",

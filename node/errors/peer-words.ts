@@ -10,6 +10,11 @@ export function refusalOf(error: unknown): { code: string; reason: string } {
   return { code, reason: isToldWhole ? message : `${message}; ${remedy}` };
 }
 
+/** Returns HOST_TOO_OLD as one text with its remedy; undefined for other errors. */
+export function versionRefusalIn(error: unknown): string | undefined {
+  return nodeErrorOf(error).code === "HOST_TOO_OLD" ? refusalOf(error).reason : undefined;
+}
+
 /** Replaces "this host" in a text from another host by that host's name. */
 export function wordsOf(hostName: string, text: string): string {
   return text.replaceAll("this host", hostName);

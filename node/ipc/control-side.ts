@@ -4,6 +4,7 @@
  */
 
 import type { Point } from "../../protocol/messages.ts";
+import type { VersionGap } from "../../protocol/versions.ts";
 import type { Metadata } from "../../storage/metadata/metadata.ts";
 import type { HopReport, MigrateOptions } from "../contract/api.ts";
 import type { AdmissionSnapshot } from "../transport/cluster-keys.ts";
@@ -24,6 +25,9 @@ export type RestartRequest = {
   reason: string;
 };
 
+/** Whether this host works with another one. `unknown`: that host has never told its version. */
+export type VersionVerdict = "fits" | "unknown" | VersionGap;
+
 export type ControlSide = {
   /** The host's database. Each of its methods is one call between the two processes. */
   metadata: Metadata;
@@ -34,6 +38,7 @@ export type ControlSide = {
     /** Asks a host for its recovery points of the VM; undefined if it does not answer. Throws HOST_UNKNOWN. */
     pointsOf(host: string, domain: string): Promise<HeldPoints | undefined>;
   };
+  verdictOn(host: string): Promise<VersionVerdict>;
   /** Asks a host that cannot be dialled to dial back. It presents `nonce` to identify this request. */
   askToDial(host: string, nonce: string): Promise<void>;
   meetings: ArrangingSide;

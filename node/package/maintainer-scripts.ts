@@ -14,6 +14,7 @@ import { vifScriptEntry } from "../hypervisors/xen/vif-script.ts";
 import { MARK } from "../system/marked-file.ts";
 import { PORT_UNIT } from "../system/own-unit.ts";
 import type { HostFiles } from "./host-files.ts";
+import { REFUSE_OLD_VERSION } from "./old-version-check.ts";
 
 const UNITS = `${DAEMON_UNIT} ${DOMAINS_UNIT}`;
 const HAS_SYSTEMD = "[ -d /run/systemd/system ]";
@@ -98,11 +99,15 @@ function replaceFormerFiles(formerPaths: readonly string[]): string {
  * rpm passes the number of versions that stay installed. The scripts make the folders, because rpm would delete a link
  * that stands in the place of a folder of the package.
  */
-export function rpmScripts({ folders, formerPaths }: HostFiles): Record<"post" | "preun" | "postun", string> {
+export function rpmScripts({
+  folders,
+  formerPaths,
+}: HostFiles): Record<"pre" | "post" | "preun" | "postun", string> {
   const makeFolders = folders.map(
     ({ path, mode }) => `[ -e ${path} ] || install -d -m ${mode.toString(8)} ${path} || true`,
   );
   return {
+    pre: script(`${FIND_DATA_FOLDER}${REFUSE_OLD_VERSION}`),
     post: script(`${makeFolders.join("\n")}
 ${replaceFormerFiles(formerPaths)}
 if [ "$1" = 1 ]; then systemctl --no-reload --quiet enable ${UNITS} || true; fi
@@ -130,7 +135,7 @@ export function maintainerScripts(
   formerPaths: readonly string[],
 ): Record<"preinst" | "postinst" | "prerm" | "postrm", string> {
   return {
-    preinst: script(RESTORE_LINK),
+    preinst: script(`${RESTORE_LINK}${FIND_DATA_FOLDER}${REFUSE_OLD_VERSION}`),
     postinst: script(`${RESTORE_LINK}
 if [ "$1" = configure ]; then
 ${replaceFormerFiles(formerPaths)}

@@ -10,6 +10,7 @@
  */
 
 import { hexOf } from "../../protocol/members/statement.ts";
+import { VERSION_PROTOCOL } from "../../protocol/versions.ts";
 import type { Clock } from "../system/clock.ts";
 import { type ClusterSecret, SecretSet } from "./cluster-secrets.ts";
 import { exclusionKey, exclusionKeys } from "./exclusion-keys.ts";
@@ -162,10 +163,7 @@ export class ClusterKeys implements KeyRing {
     const name = hexOf(id);
     const known = this.#known.get(name);
     if (known !== undefined) return known.key;
-    const allows =
-      kind === "member"
-        ? (protocol: string) => protocol !== JOIN_PROTOCOL
-        : (protocol: string) => protocol === JOIN_PROTOCOL;
+    const allows = kind === "member" ? (protocol: string) => protocol !== JOIN_PROTOCOL : invitationAllows;
     const key = { id, secret, allows };
     this.#known.set(name, { key, kind });
     this.#forgetOld();
@@ -194,3 +192,8 @@ export class ClusterKeys implements KeyRing {
 
 /** Maximum number of keys that are kept. Fewer secrets and invitations than this can be open at once. */
 const KNOWN_MAX = 2048;
+
+/** An invitation's key only lets a host compare versions, and join. */
+export function invitationAllows(protocol: string): boolean {
+  return protocol === JOIN_PROTOCOL || protocol === VERSION_PROTOCOL;
+}

@@ -7,9 +7,8 @@ import { toType } from "../command-text.ts";
 import type { Objection, Order } from "./records.ts";
 import { holdsLock, type Records } from "./runs.ts";
 
-/** `older`: the member's version does not know the protocol. `silent` includes a member that could not store the record. */
-export type Answer =
-  { kind: "answered"; objections: readonly Objection[] } | { kind: "older" } | { kind: "silent" };
+/** `silent` includes a member that could not store the record. */
+export type Answer = { kind: "answered"; objections: readonly Objection[] } | { kind: "silent" };
 
 export type Poll = {
   self: string;
@@ -31,7 +30,7 @@ export function obstaclesIn({ self, order, records, answers, nameOf }: Poll): Ob
       return [{ verdict: "wait", says: `${name} does not answer`, remedy }];
     }
     if (host !== self && holdsLock(turn)) return [{ verdict: "wait", says: `${name} is being serviced` }];
-    return answer.kind === "older" ? [olderVersion(name)] : answer.objections;
+    return answer.objections;
   });
   return unaccepted(order, all);
 }
@@ -41,12 +40,4 @@ export function unaccepted(
   objections: readonly Objection[],
 ): Objection[] {
   return objections.filter(({ risk }) => risk === undefined || !accepted.includes(risk));
-}
-
-export function olderVersion(name: string): Objection {
-  return {
-    verdict: "note",
-    risk: "older",
-    says: `${name} runs an earlier version of Sojourn: it takes no part, and the needs of its VMs are not checked`,
-  };
 }

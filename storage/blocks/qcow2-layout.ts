@@ -13,6 +13,7 @@ import { closeSync, fstatSync, ftruncateSync } from "node:fs";
 import { open } from "node:fs/promises";
 import { openFile, readFully } from "../files/byte-file.ts";
 import { linuxCalls } from "../files/linux.ts";
+import { sizeOfPathLater } from "../files/path-size.ts";
 import type { ByteRange } from "./fd-block-store.ts";
 import { layerIn } from "./qcow2-backing.ts";
 
@@ -62,10 +63,14 @@ export function readLayout(path: string): Qcow2Layout | undefined {
 
 /** Returns the size of the disk that the image's guest sees, without blocking; undefined if the file is not a qcow2 image. */
 export async function readDiskBytes(path: string): Promise<number | undefined> {
+  return (await layoutLater(path))?.diskBytes;
+}
+
+async function layoutLater(path: string): Promise<Qcow2Layout | undefined> {
   const file = await open(path, "r");
   try {
     const { buffer } = await file.read(Buffer.alloc(HEADER_BYTES), 0, HEADER_BYTES, 0);
-    return layoutOf(buffer)?.diskBytes;
+    return layoutOf(buffer);
   } finally {
     await file.close();
   }
@@ -122,13 +127,22 @@ export function roomOf(path: string, sizeBytes = 0): number | undefined {
   return withFile(path, "r", (fd) => {
     const layout = layoutOf(headOf(fd));
     if (layout === undefined) return undefined;
-    const { diskBytes, clusterBytes } = layout;
-    const clusters = Math.ceil(diskBytes / clusterBytes) + SPARE_CLUSTERS;
     const { size } = fstatSync(fd);
     const ownBytes = size === sizeBytes ? Math.min(size, countedEnd(fd, layout)) : size;
-    const step = Math.max(MIB, 2 ** Math.floor(Math.log2(diskBytes / 16)));
-    return Math.max(sizeBytes, roundUp(ownBytes + clusters * (clusterBytes + TABLE_BYTES_PER_CLUSTER), step));
+    return Math.max(sizeBytes, roomBeyond(ownBytes, layout));
   });
+}
+
+/** Whether `roomOf` may be more than `sizeBytes`. Reads on a thread. It always may for a padded image. */
+export async function mayNeedRoom(path: string, sizeBytes: number): Promise<boolean> {
+  const layout = await layoutLater(path);
+  return layout !== undefined && roomBeyond(await sizeOfPathLater(path), layout) > sizeBytes;
+}
+
+function roomBeyond(ownBytes: number, { diskBytes, clusterBytes }: Qcow2Layout): number {
+  const clusters = Math.ceil(diskBytes / clusterBytes) + SPARE_CLUSTERS;
+  const step = Math.max(MIB, 2 ** Math.floor(Math.log2(diskBytes / 16)));
+  return roundUp(ownBytes + clusters * (clusterBytes + TABLE_BYTES_PER_CLUSTER), step);
 }
 
 /**

@@ -9,6 +9,7 @@ import { BLOCK_SIZE_BYTES } from "../../protocol/units.ts";
 import { Lanes } from "../turns.ts";
 import { alignedBuffer } from "./aligned-buffer.ts";
 import { type DiskThreads, setHome, threadsOf } from "./disk-threads.ts";
+import { FirstQuestions } from "./first-questions.ts";
 
 /** A disk counts as hanging when a call has waited this long. */
 const HANGS_AFTER_MS = 3_000;
@@ -18,13 +19,14 @@ const TICK_MS = 100;
 const lastStats = new Map<string, BigIntStats>();
 /** The calls in progress: by their disk, or by their path if that has never answered. */
 const calls = new Map<DiskThreads | string, Set<Call>>();
-let watch: { threads: Lanes; patienceMs: number } | undefined;
+let watch: { threads: Lanes; first: FirstQuestions; patienceMs: number } | undefined;
 let endedCalls = 0;
 
 /** Call this when a process of the daemon starts. Without it, no disk counts as hanging, and callers just wait. */
 export function watchDisks(options: { home: string; threads: number; patienceMs?: number }): void {
   setHome(options.home);
-  watch = { threads: new Lanes(options.threads), patienceMs: options.patienceMs ?? HANGS_AFTER_MS };
+  const { threads, patienceMs = HANGS_AFTER_MS } = options;
+  watch = { threads: new Lanes(threads), first: new FirstQuestions(Math.ceil(threads / 4)), patienceMs };
 }
 
 /**
@@ -196,10 +198,14 @@ class Call<Result = unknown> {
       this.#change.resolve();
       this.#change = Promise.withResolvers();
     }, TICK_MS).unref();
-    this.result = watch!.threads.run(() => {
-      this.hasThread = true;
-      return work();
-    });
+    const { threads, first } = watch!;
+    const run = (): Promise<Result> =>
+      threads.run(() => {
+        this.hasThread = true;
+        return work();
+      });
+    this.result =
+      kind === "stat" && typeof key === "string" && !lastStats.has(key) ? first.run(key, run) : run();
     const end = (): void => {
       clearInterval(ticks);
       endedCalls++;

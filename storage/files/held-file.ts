@@ -3,9 +3,10 @@
  * it, rename it, put another file in its place, or retarget a symbolic link. The file is then *displaced*.
  */
 
-import { closeSync, statSync } from "node:fs";
+import { type BigIntStats, closeSync, fstatSync, statSync } from "node:fs";
 import { openFile } from "./byte-file.ts";
 import { nodeOfPath } from "./file-identity.ts";
+import { statOrLast } from "./hanging-disks.ts";
 
 /** A disk's path, and a handle to its file if that is held open. */
 export type NamedFile = { path: string; held?: HeldFile };
@@ -13,11 +14,13 @@ export type NamedFile = { path: string; held?: HeldFile };
 export class HeldFile {
   readonly path: string;
   #fd: number | undefined;
+  readonly #asOpened: BigIntStats;
 
   /** `via`: another path to the file, if it was deleted, renamed or replaced already. Throws STORAGE_NOT_FOUND. */
   constructor(path: string, via = path) {
     this.path = path;
     this.#fd = openFile(via, "r");
+    this.#asOpened = fstatSync(this.#fd, { bigint: true });
   }
 
   /** A path that opens the file even if it is deleted. After `close`, this is the plain path. */
@@ -28,6 +31,15 @@ export class HeldFile {
   /** True if the path leads to another file, or to none. */
   get isDisplaced(): boolean {
     return fileIdOf(this.path) !== fileIdOf(this.link);
+  }
+
+  /** Like `isDisplaced`, for regular checks and reports: it does not block if the disk hangs, or begins to. */
+  async isDisplacedLater(): Promise<boolean> {
+    const named = await statOrLast(this.path).catch(() => undefined);
+    if (named === undefined) return true;
+    // The kernel answers for a device node, whatever its drive does.
+    if (named.isBlockDevice()) return this.isDisplaced;
+    return idOfFile(named) !== idOfFile(this.#asOpened);
   }
 
   /** Closes the descriptor. Idempotent. */
@@ -66,11 +78,14 @@ export function refuseJustDisplaced(file: NamedFile, used: string): void {
 export function fileIdOf(path: string): string | undefined {
   try {
     const info = statSync(path, { bigint: true });
-    if (info.isBlockDevice()) return nodeOfPath(path);
-    return `file ${info.dev}:${info.ino}:${HAS_BIRTH_TIMES ? info.birthtimeNs : 0}`;
+    return info.isBlockDevice() ? nodeOfPath(path) : idOfFile(info);
   } catch {
     return undefined;
   }
+}
+
+function idOfFile({ dev, ino, birthtimeNs }: BigIntStats): string {
+  return `file ${dev}:${ino}:${HAS_BIRTH_TIMES ? birthtimeNs : 0}`;
 }
 
 /** Detects fake birth times: without `statx`, Node reports the change time instead, even for /proc, which has none. */

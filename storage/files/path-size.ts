@@ -25,6 +25,13 @@ export function sizeOfPath(path: string): number {
   }
 }
 
+/** Like `sizeOfPath`, on a thread. Rejects with the system's error. */
+export async function sizeOfPathLater(path: string): Promise<number> {
+  const info = await statLater(path);
+  if (!info.isFile() && !info.isBlockDevice()) throw new StorageError({ code: "STORAGE_WRONG_KIND", path });
+  return info.isBlockDevice() ? sizeOfDevice(info.rdev) : info.size;
+}
+
 /** Returns the size of an open file or block device. */
 export function sizeOfDescriptor(fd: number): number {
   const stat = fstatSync(fd);

@@ -9,7 +9,7 @@ import { HangingDisk, STORAGE_DAEMON, takeOwnGroup } from "../../testnet/harness
 import { isInstalled } from "../../testnet/harness/is-installed.ts";
 import { argumentsOf, withDescendants } from "../../testnet/harness/processes.ts";
 import { mayMount } from "../privileges.ts";
-import { createDomain, expectUnharmed } from "./hosts.ts";
+import { createDomain, expectUnharmed, sojourn } from "./hosts.ts";
 
 const MIB = 1 << 20;
 const SMALL = { vbdBytes: 4 * MIB, fillBytes: MIB };
@@ -63,6 +63,17 @@ describe.skipIf(!mayMount() || !existsSync("/dev/fuse") || !isInstalled(STORAGE_
       await disk.resume();
       await expect.poll(() => hangingOn(alpha)).toEqual([]);
       await expectUnharmed(alpha, "files");
+    });
+
+    test("status reports a data process that does not answer, and exits with 1", async () => {
+      const [, data] = alpha.pids();
+      process.kill(data!, "SIGSTOP");
+      const said = await sojourn(alpha, "status").finally(() => process.kill(data!, "SIGCONT"));
+      expect(said).toMatchObject({
+        code: 1,
+        stdout: expect.stringContaining("data process of alpha does not"),
+      });
+      await expect.poll(async () => (await alpha.call("status", {})).isFine).toBe(true);
     });
 
     test("only its host has a spawner, and the guests outlive that", async () => {

@@ -34,7 +34,7 @@ async function hostMap(deps: ApiDeps): Promise<readonly HostHears[]> {
     const row = { host, hostName: peers.nameOf(host) };
     const signal = AbortSignal.timeout(ANSWER_TIMEOUT_MS);
     try {
-      const asker = await Promise.race([peers.ask(host), aborted(signal)]);
+      const asker = await Promise.race([peers.greet(host), aborted(signal)]);
       return { ...row, hears: named(await asker.hears(signal)) };
     } catch (error) {
       return {

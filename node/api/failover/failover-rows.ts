@@ -113,9 +113,9 @@ function ready({ host, waitsMs }: { host: string; waitsMs: number }, { nameOf }:
   return { state: "ready", says, takesOver, waitsSeconds };
 }
 
-function successorOf({ fitness }: HolderStatus, about: About): Told {
+function successorOf({ fitness, staleOn }: HolderStatus, about: About): Told {
   const { row, claim, promises, nameOf } = about;
-  const reasons: string[] = [];
+  const reasons = [...(staleOn ?? [])].map(([host, why]) => `the replica on ${nameOf(host)} ${why}`);
   /** By host that could take over: the age of its point. */
   const ages = new Map<string, number>();
   let lacksMemory: string | undefined;

@@ -37,8 +37,6 @@ export class HostWork implements TurnWork {
   readonly #dispatcher: Answerer;
   readonly #home: DrainedHost;
   readonly #vms: TurnVms;
-  /** The members of an earlier version, by the last poll. They would not give a VM back. */
-  #older: string[] = [];
 
   constructor(deps: ApiDeps, dispatcher: Answerer) {
     this.#deps = deps;
@@ -60,7 +58,6 @@ export class HostWork implements TurnWork {
     const answers = await Promise.all(
       link.others().map(async (host) => [host, await link.ask(host)] as const),
     );
-    this.#older = answers.flatMap(([host, { kind }]) => (kind === "older" ? [host] : []));
     return new Map([...answers, [self, { kind: "answered", objections }]]);
   }
 
@@ -109,7 +106,7 @@ export class HostWork implements TurnWork {
         to: undefined,
         nearest: true,
         planned,
-        without: this.#avoided(order),
+        without: order.without,
         all: false,
         busy: neverRestarting(this.#deps, order.busy),
         stopsUnmovable: false,
@@ -344,11 +341,7 @@ export class HostWork implements TurnWork {
   }
 
   #plan(order: Order): Promise<PlannedMoves> {
-    return this.#call("drain-plan", { without: this.#avoided(order), forecast: false });
-  }
-
-  #avoided({ without }: Order): string[] {
-    return [...without, ...this.#older];
+    return this.#call("drain-plan", { without: order.without, forecast: false });
   }
 
   readonly #call: Call = async (method, given, { onEvent } = {}) => {

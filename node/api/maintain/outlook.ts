@@ -14,6 +14,7 @@ import type {
 } from "../../contract/api.ts";
 import type { BusyOptions } from "../../contract/fields.ts";
 import { NodeError } from "../../errors/errors.ts";
+import { gapRemedy, gapText } from "../../errors/peer-errors.ts";
 import type { ApiDeps } from "../deps.ts";
 import { planDrain } from "../drain/drain-plan.ts";
 import { VmsInUse } from "../drain/vms-in-use.ts";
@@ -118,6 +119,8 @@ export async function whyNotServiced(deps: ApiDeps, asker: string): Promise<Obje
     allowed,
     maintain: { machine },
   } = deps;
+  const gap = asker === self ? "fits" : await deps.versions.verdictOn(asker);
+  if (typeof gap === "object") return { verdict: "refuse", says: gapText(gap), remedy: gapRemedy(gap) };
   if (asker !== self && !allowed.allows(asker, "maintain")) {
     const { message, remedy = "" } = new NodeError("MAINTAIN_NOT_ALLOWED", {
       host: hostName,

@@ -2,13 +2,14 @@
 
 import { randomBytes } from "node:crypto";
 import { messageOf } from "../../../protocol/errors.ts";
-import { olderVersion } from "../../../protocol/maintain/lock.ts";
 import type { Order } from "../../../protocol/maintain/records.ts";
 import { holdsLock, hostsLeft, openOrders } from "../../../protocol/maintain/runs.ts";
+import type { VersionGap } from "../../../protocol/versions.ts";
 import { Lanes } from "../../../storage/turns.ts";
 import type { Api, MaintenanceOutlook, MaintenancePlan, Objection, PlannedTurn } from "../../contract/api.ts";
 import { isRefusal, objectionsIn } from "../../contract/maintain-words.ts";
 import { NodeError } from "../../errors/errors.ts";
+import { gapRemedy, gapText } from "../../errors/peer-errors.ts";
 import { formatSize } from "../../system/sizes.ts";
 import type { ApiDeps } from "../deps.ts";
 import { hostCalled, hostNameOf } from "../names.ts";
@@ -35,10 +36,16 @@ export async function planRun(
   );
   const ofKind = (wanted: string): string[] =>
     [...kinds].flatMap(([host, kind]) => (kind === wanted ? [host] : []));
-  const older = ofKind("older");
-  const order = orderFor(deps, request, older);
+  const gaps = new Map<string, VersionGap>();
+  const judge = async (host: string): Promise<void> => {
+    const isDown = deps.membership.statusOf(host) !== "alive" && kinds.get(host) === "silent";
+    const verdict = isDown ? "unknown" : await deps.versions.verdictOn(host);
+    if (typeof verdict === "object") gaps.set(host, verdict);
+  };
+  await Promise.all(link.others().map(judge));
+  const order = orderFor(deps, request);
   const hosts = hostsLeft(store.records, order);
-  const params = { hosts, avoided: [...order.without, ...older], ...order.busy };
+  const params = { hosts, avoided: [...order.without], ...order.busy };
   const failures = new Map(ofKind("silent").map((host) => [host, "does not answer"]));
   const outlooks = new Map<string, MaintenanceOutlook>([[self, await outlookOf(deps, params, self)]]);
   const lanes = new Lanes(OUTLOOKS_AT_ONCE);
@@ -49,7 +56,11 @@ export async function planRun(
       failures.set(host, `cannot plan its part: ${messageOf(error)}`);
     }
   };
-  await Promise.all(ofKind("answered").map((host) => lanes.run(() => ask(host))));
+  await Promise.all(
+    ofKind("answered")
+      .filter((host) => !gaps.has(host))
+      .map((host) => lanes.run(() => ask(host))),
+  );
   const judged = (objection: Objection): Objection => {
     const { verdict, says, risk = "" } = objection;
     const isAccepted = verdict === "outage" && (request.acceptOutage || order.accepted.includes(risk));
@@ -64,7 +75,7 @@ export async function planRun(
     const objections = [...turn.objections, ...(told.get(host) ?? []).map(({ host: _, ...rest }) => rest)];
     return { ...turn, host, hostName: hostNameOf(deps, host), objections: objections.map(judged) };
   });
-  const objections = [...ofMembers(deps, order, { older, failures }), ...ofSpace(turns, outlooks)];
+  const objections = [...ofMembers(deps, order, { gaps, failures }), ...ofSpace(turns, outlooks)];
   const all = objectionsIn({ objections, turns });
   const risks = [...new Set([...order.accepted, ...all.flatMap(({ risk }) => risk ?? [])])];
   return {
@@ -74,7 +85,7 @@ export async function planRun(
 }
 
 /** A resume inherits all that the request does not change. */
-function orderFor(deps: ApiDeps, request: Request, older: readonly string[]): Order {
+function orderFor(deps: ApiDeps, request: Request): Order {
   const { self, maintain } = deps;
   const { records } = maintain.store;
   const { resume, timeoutMs, downtimeMaxMs, ifBusy } = request;
@@ -100,7 +111,7 @@ function orderFor(deps: ApiDeps, request: Request, older: readonly string[]): Or
     if (!records.has(host)) throw usage(`${hostNameOf(deps, host)} has left the cluster`);
   }
   const nameOf = (host: string): string => hostNameOf(deps, host);
-  const others = maintain.link.others().filter((host) => !older.includes(host));
+  const others = [...maintain.link.others()];
   // This host comes last, so that the terminal shows the run for as long as possible.
   const all = [...others.sort((a, b) => nameOf(a).localeCompare(nameOf(b), "en", { numeric: true })), self];
   const hosts = (last?.hosts ?? (wanted.length > 0 ? wanted : all)).filter((host) => !without.includes(host));
@@ -120,7 +131,7 @@ function orderFor(deps: ApiDeps, request: Request, older: readonly string[]): Or
 function ofMembers(
   deps: ApiDeps,
   order: Order,
-  { older, failures }: { older: readonly string[]; failures: ReadonlyMap<string, string> },
+  { gaps, failures }: { gaps: ReadonlyMap<string, VersionGap>; failures: ReadonlyMap<string, string> },
 ): Objection[] {
   return [...deps.maintain.store.records.values()].flatMap(({ host, turn }): Objection[] => {
     const name = hostNameOf(deps, host);
@@ -132,6 +143,9 @@ function ofMembers(
           says: `${name} is excluded: while it is silent, it may be down at the same time as another host, and the needs of its VMs are not checked`,
         },
       ];
+    const gap = gaps.get(host);
+    if (gap !== undefined)
+      return [{ verdict: "refuse", says: gapText(gap), remedy: `${gapRemedy(gap)}; or ${exclude}` }];
     if (failures.has(host))
       return [
         {
@@ -140,15 +154,6 @@ function ofMembers(
           remedy: `bring ${name} up, or ${exclude}`,
         },
       ];
-    if (older.includes(host) && (order.hosts.includes(host) || holdsLock(turn)))
-      return [
-        {
-          verdict: "refuse",
-          says: `${name} runs an earlier version of Sojourn`,
-          remedy: `install this version there, or ${exclude}`,
-        },
-      ];
-    if (older.includes(host)) return [olderVersion(name)];
     return holdsLock(turn) && turn?.run !== order.run
       ? [{ verdict: "wait", says: `${name} is being serviced` }]
       : [];

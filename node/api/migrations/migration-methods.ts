@@ -50,6 +50,7 @@ async function migrate(
 ): Promise<HopReport> {
   const id = await domainHere(deps, domain, generation);
   const host = targetOf(deps, to);
+  if (host.host !== deps.self) await deps.versions.refuse(host.host);
   if (check) {
     await refuseUnchecked(deps, { domain: id, host: host.host }, signal);
     // The VM may have moved during the check.

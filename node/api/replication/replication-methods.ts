@@ -71,6 +71,7 @@ async function protect(
 ): Promise<Api["protect"]["result"]> {
   const domain = await domainHere(deps, query);
   const { host, hostName } = hostCalled(deps, wanted);
+  if (host !== deps.self) await deps.versions.refuse(host);
   const request = { host, name: hostName, ...schedule, ...(amends && !isNamed && { keepsChoice: true }) };
   const { keep } = schedule;
   const dropped = keep === undefined ? [] : await droppedNotes(deps, domain, { host, hostName, keep });
@@ -182,7 +183,7 @@ async function heldBy(deps: ApiDeps, host: string, domain: string): Promise<Held
   if (host === deps.self) return deps.data().replication.heldPoints(domain);
   if (deps.membership.view(host)?.status === "dead") return undefined;
   const signal = AbortSignal.timeout(ASKED_MS);
-  const asked = deps.peers.ask(host).then((asker) => asker.points(domain, signal));
+  const asked = deps.peers.greet(host).then((asker) => asker.points(domain, signal));
   return untilAborted(asked, signal).catch(() => undefined);
 }
 

@@ -31,6 +31,7 @@ import { type TriedCopies, triedHere } from "../trials/tried-copies.ts";
 import { relayQuotas } from "../ways/relay-quotas.ts";
 import { clusterWeakWays, ownWeakWays, type WeakWaysOfHost } from "../ways/weak-ways.ts";
 import type { ClockFacts } from "./clock-problems.ts";
+import { isDataSilent } from "./silent-data-process.ts";
 import { silentSources } from "./silent-sources.ts";
 import { failureText, type StatusFacts, statusOf } from "./status.ts";
 
@@ -116,10 +117,11 @@ async function status(
   deps: ApiDeps,
   { since, tried, health, checks, backups, notices, weakWays }: Sources,
 ): Promise<Status> {
-  const [told, ownChecks, lastBackups] = await Promise.all([
+  const [told, ownChecks, lastBackups, gaps] = await Promise.all([
     health.forStatus(),
     checks.list(),
     backups.of(() => true),
+    deps.versions.survey(),
   ]);
   const domains = await withToldRestarts(deps, await domainRows(deps));
   return statusOf({
@@ -135,6 +137,7 @@ async function status(
     checks: [...ownChecks, ...told.checks],
     backups: lastBackups,
     told,
+    gaps,
     isExcluded: deps.recovery.isExcluded(),
   });
 }
@@ -172,6 +175,7 @@ async function localFacts(
     clock: clockFacts(deps),
     later: await laterStates(deps),
     self: deps.self,
+    isDataSilent: await isDataSilent(deps),
     ownNetworkProblems: await ownNetworkProblems(deps, domains),
     silentSources: await silentSources(deps, members),
     narrowPaths: deps.narrowPaths(),

@@ -2,6 +2,7 @@
 
 import { toType } from "../../../protocol/command-text.ts";
 import { DOMAINS_PER_HOST_MAX } from "../../../protocol/placement-table.ts";
+import type { VersionGap } from "../../../protocol/versions.ts";
 import type { Doubt } from "../../config/config-doubts.ts";
 import type {
   CopyCheck,
@@ -40,7 +41,9 @@ import { type ClockFacts, wrongClocks } from "./clock-problems.ts";
 import { foreignPaths } from "./foreign-paths.ts";
 import { hangingDisks } from "./hanging-disks.ts";
 import { missingReplicas } from "./missing-replicas.ts";
+import { silentDataProcess } from "./silent-data-process.ts";
 import { untrackedWrites } from "./untracked-writes.ts";
+import { versionGaps } from "./version-gaps.ts";
 import { closedPorts, missingWays, singleRelayRisks } from "./way-problems.ts";
 
 /** Everything that `statusOf` looks at. */
@@ -84,6 +87,9 @@ export type StatusFacts = {
   runs?: readonly MaintenanceRun[];
   /** True if the cluster has excluded this host. */
   isExcluded?: boolean;
+  /** The members that are too old for this host, or for which it is too old. */
+  gaps?: readonly VersionGap[];
+  isDataSilent?: boolean;
   /** This host's id. */
   self?: string;
   /** Other hosts' reports on their VMs. */
@@ -197,6 +203,8 @@ const RULES: readonly ((facts: StatusFacts) => Want[])[] = [
       };
     }),
   hangingDisks,
+  silentDataProcess,
+  versionGaps,
   ({ silentSources = [] }) => [...silentSources],
   olderStates,
   newerCopies,

@@ -12,6 +12,7 @@ import type { KeyedNetwork } from "../../transport/key-ring.ts";
 import { familiesHere } from "../../transport/own-addresses.ts";
 import type { AuditLog } from "../audit/audit-log.ts";
 import type { ControlDeps } from "../deps.ts";
+import type { HostVersions } from "../peers/host-versions.ts";
 import type { Peers } from "../peers/peers.ts";
 import type { Reach } from "../reach/reach.ts";
 import { Cluster, type Described } from "./cluster.ts";
@@ -31,6 +32,7 @@ export type HostClusterDeps = ControlDeps<"hostName" | "clock" | "log"> & {
 export type Attached = {
   network: KeyedNetwork;
   peers: Peers;
+  versions: Pick<HostVersions, "refuseJoiner">;
   data: { addresses(): readonly string[]; admit(snapshot: AdmissionSnapshot): void };
   reach: Pick<Reach, "leaveSeats">;
 };
@@ -112,7 +114,7 @@ export class HostCluster {
    * starts.
    */
   async attach(attached: Attached): Promise<void> {
-    const { network, peers } = attached;
+    const { network, peers, versions } = attached;
     const { log, audit } = this.#deps;
     const { cluster, keys } = this;
     this.#attached = attached;
@@ -130,6 +132,7 @@ export class HostCluster {
       cluster,
       log,
       audit,
+      versions,
       isElsewhere: (host, { addresses }) => runsElsewhere(peers, host, addresses.data),
     });
   }

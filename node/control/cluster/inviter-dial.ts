@@ -7,7 +7,7 @@ import { setTimeout } from "node:timers/promises";
 import { NodeError } from "../../errors/errors.ts";
 import type { Log } from "../../system/log.ts";
 import { isRefusal } from "../../transport/address-memory.ts";
-import { JOIN_PROTOCOL } from "../../transport/cluster-keys.ts";
+import { invitationAllows } from "../../transport/cluster-keys.ts";
 import type { Identity } from "../../transport/identity.ts";
 import { type KeyRing, keyIdOf } from "../../transport/key-ring.ts";
 import { dialOnlyNetwork } from "../../transport/libp2p-network.ts";
@@ -78,7 +78,7 @@ export class InviterDial {
 }
 
 function invitationKey({ secret, inviter }: Token): KeyRing {
-  const key = { id: keyIdOf(secret), secret, allows: (protocol: string) => protocol === JOIN_PROTOCOL };
+  const key = { id: keyIdOf(secret), secret, allows: invitationAllows };
   return {
     offer: (peer) => (peer === inviter ? [key] : []),
     find: () => undefined,

@@ -21,8 +21,10 @@ import { NAME_LENGTH_MAX } from "../../../protocol/limits.ts";
 import { decodeExchange, encodeExchange, itemFrames } from "../../../protocol/members/exchange.ts";
 import { ADDRESS_LENGTH_MAX, ADDRESSES_MAX, hexOf } from "../../../protocol/members/statement.ts";
 import { hostNameOrId } from "../../../protocol/names.ts";
+import { gapBetween, releaseUpTo060 } from "../../../protocol/versions.ts";
 import { FieldReader, FieldWriter } from "../../../protocol/wire/fields.ts";
 import { NodeError } from "../../errors/errors.ts";
+import { versionRefusalIn } from "../../errors/peer-words.ts";
 import { nodeErrorOf } from "../../errors/told-errors.ts";
 import type { Log } from "../../system/log.ts";
 import { JOIN_PROTOCOL } from "../../transport/cluster-keys.ts";
@@ -30,7 +32,10 @@ import { decodeSecret, encodeSecret, SECRETS_MAX } from "../../transport/cluster
 import type { Identity } from "../../transport/identity.ts";
 import type { KeyedNetwork } from "../../transport/key-ring.ts";
 import type { Channel } from "../../transport/network.ts";
+import { RELEASE } from "../../version.ts";
 import type { AuditLog } from "../audit/audit-log.ts";
+import type { HostVersions } from "../peers/host-versions.ts";
+import { askVersion } from "../peers/version-request.ts";
 import { type Cluster, type Described, type Membership, NEW_KEY } from "./cluster.ts";
 import { InviterDial } from "./inviter-dial.ts";
 import { joinFailure } from "./join-failure.ts";
@@ -48,6 +53,7 @@ export type JoinsDeps = {
   cluster: Cluster;
   log: Log;
   audit: Pick<AuditLog, "add">;
+  versions: Pick<HostVersions, "refuseJoiner">;
   /** Whether a daemon with this member's key runs on another machine than the one that wants to join. */
   isElsewhere?(host: string, described: Described): Promise<boolean>;
 };
@@ -55,7 +61,7 @@ export type JoinsDeps = {
 /** Answers hosts that want to join. */
 export async function serveJoins(
   network: KeyedNetwork,
-  { cluster, log, audit, isElsewhere = async () => false }: JoinsDeps,
+  { cluster, log, audit, versions, isElsewhere = async () => false }: JoinsDeps,
 ): Promise<void> {
   await network.handle(JOIN_PROTOCOL, async (channel, connection) => {
     const signal = AbortSignal.timeout(JOIN_TIMEOUT_MS);
@@ -65,13 +71,14 @@ export async function serveJoins(
       if (keyId === undefined)
         throw new NodeError("JOIN_REFUSED", { host: cluster.self, reason: "it has no such invitation" });
       const described = readRequest(request);
+      const name = hostNameOrId(channel.peer, described.name);
+      versions.refuseJoiner(channel.peer, name);
       // A member may join again, for example after it lost its file. But refuse a cloned machine with a member's key.
       if (cluster.list()?.members().has(channel.peer) && (await isElsewhere(channel.peer, described))) {
         const reason = `another machine runs with this host's key: one of them was copied from the other after \`sojourn init\`; ${NEW_KEY}`;
         throw new NodeError("JOIN_REFUSED", { host: cluster.self, reason });
       }
       const membership = await cluster.redeem(keyId, channel.peer, described);
-      const name = hostNameOrId(channel.peer, described.name);
       log.info("a host joined", { member: channel.peer, name });
       const caller = { kind: "host", host: channel.peer, name } as const;
       const at = new Date().toISOString();
@@ -89,7 +96,7 @@ export async function serveJoins(
       log.warn("a host's request to join was refused", { peer: channel.peer, reason: message });
       const text = new FieldWriter();
       text.integer(REFUSED);
-      text.text(error instanceof NodeError && error.code === "JOIN_REFUSED" ? reasonOf(error) : message);
+      text.text(reasonOf(error));
       await channel.send(text.finish(), signal);
     }
     await channel.close(signal);
@@ -98,7 +105,7 @@ export async function serveJoins(
 
 /**
  * Asks the inviter of `token` to admit this host. It uses a network of its own that only dials, so it works
- * without a daemon, and beside a running one. Throws JOIN_REFUSED, PEER_UNREACHABLE.
+ * without a daemon, and beside a running one. Throws JOIN_REFUSED, PEER_UNREACHABLE, HOST_TOO_OLD.
  */
 export async function requestMembership(
   token: Token,
@@ -113,6 +120,9 @@ export async function requestMembership(
   try {
     const signal = AbortSignal.timeout(JOIN_TIMEOUT_MS);
     const connection = await dial.connect(signal);
+    const inviter = (await askVersion(connection, RELEASE, signal)) ?? releaseUpTo060();
+    const gap = gapBetween({ ...RELEASE, name: described.name }, { ...inviter, name: "the inviting host" });
+    if (gap !== undefined) throw new NodeError("HOST_TOO_OLD", gap);
     const channel = await connection.open(JOIN_PROTOCOL, signal);
     await channel.send(encodeRequest(described), signal);
     const membership = await readAnswer(channel, { token, signal });
@@ -125,7 +135,7 @@ export async function requestMembership(
   }
 }
 
-function encodeRequest({ name, addresses }: Described): Uint8Array {
+export function encodeRequest({ name, addresses }: Described): Uint8Array {
   const to = new FieldWriter();
   to.integer(VERSION);
   to.name(name, NAME_LENGTH_MAX);
@@ -203,6 +213,9 @@ async function firstFrame(channel: Channel, signal: AbortSignal): Promise<Uint8A
   throw badField("join.request", "none");
 }
 
-function reasonOf(error: NodeError): string {
-  return (error.detail as { reason?: string }).reason ?? error.message;
+function reasonOf(error: unknown): string {
+  const { code, detail, message } = nodeErrorOf(error);
+  return code === "JOIN_REFUSED"
+    ? (detail as { reason: string }).reason
+    : (versionRefusalIn(error) ?? message);
 }

@@ -11,6 +11,7 @@ import { HOST_COMMANDS, type HostCommand } from "../../contract/schemas/commands
 import { ApiError } from "../../errors/control-errors.ts";
 import { NodeError } from "../../errors/errors.ts";
 import type { Channel } from "../../transport/network.ts";
+import type { HostVersions } from "../peers/host-versions.ts";
 import type { Links } from "../peers/links.ts";
 import { decodeJson, encodeJson } from "../peers/request.ts";
 import { type Asked, COMMANDS_PROTOCOL, type Do, Said, type TravellingMethod } from "./frames.ts";
@@ -19,6 +20,7 @@ export type Command = { method: TravellingMethod; params: Record<string, unknown
 
 export type CommandSenderDeps = {
   links: Pick<Links, "connect">;
+  versions: Pick<HostVersions, "refuse">;
   nameOf(host: string): string;
   nowMs(): number;
 };
@@ -65,6 +67,7 @@ export class CommandSender {
     onEvent: (event: unknown) => void = () => undefined,
   ): Promise<unknown> {
     const given = await this.#askOnce(host, { ask: "ticket" });
+    await this.#deps.versions.refuse(host);
     if (given.say !== "ticket") throw this.#errorOf(host, given);
     const command: Do = { ask: "do", ticket: given.ticket, method, params, by: by.slice(0, 256) };
     const said = await this.#untilAnswered(host, command, onEvent);

@@ -10,16 +10,19 @@ import type { Answerer } from "../../contract/answerer.ts";
 import type { HostRight } from "../../contract/api.ts";
 import { controlError } from "../../errors/control-errors.ts";
 import { NodeError } from "../../errors/errors.ts";
+import { nodeErrorOf } from "../../errors/told-errors.ts";
 import { NetworkError } from "../../transport/errors.ts";
 import type { Channel, Network } from "../../transport/network.ts";
 import type { AllowedHosts } from "../cluster/allowed-hosts.ts";
 import { Allowance } from "../peers/allowance.ts";
+import type { HostVersions } from "../peers/host-versions.ts";
 import { decodeJson, encodeJson } from "../peers/request.ts";
 import { Asked, COMMANDS_PROTOCOL, type Do, type Said, type TravellingMethod } from "./frames.ts";
 
 export type CommandTakerDeps = {
   hostName: string;
   allowed: Pick<AllowedHosts, "allows" | "all">;
+  versions: Pick<HostVersions, "refuse">;
   dispatcher: Answerer;
   nameOf(host: string): string;
   /** Returns the other host that has the VM; undefined if none is known to have it. */
@@ -110,7 +113,13 @@ export class CommandTaker {
       const allowed = this.#deps.allowed.all().find(({ host }) => host === peer);
       return say({ say: "taken", commands: allowed?.commands ?? [] });
     }
-    if (asked.data.ask === "ticket") return say(this.#newTicket(peer));
+    if (asked.data.ask === "ticket") {
+      const ticket = await this.#deps.versions.refuse(peer).then(
+        () => this.#newTicket(peer),
+        (error: unknown): Said => ({ say: "error", error: nodeErrorOf(error).toBody() }),
+      );
+      return say(ticket);
+    }
     await this.#follow(asked.data, peer, say);
   }
 

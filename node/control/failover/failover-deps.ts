@@ -14,6 +14,7 @@ import { type PointsDeps, pointsAsker } from "../recovery/copies.ts";
 import { RecoveryAsker } from "../recovery/requests.ts";
 import type { LeaseBypass } from "./lease-bypass.ts";
 import { PublishedOwners } from "./published-owners.ts";
+import type { StaleReplicas } from "./stale-replicas.ts";
 
 export type FailoverDeps = PointsDeps &
   ControlDeps<"self" | "metadata" | "log"> & {
@@ -28,6 +29,7 @@ export type FailoverDeps = PointsDeps &
     data(): Pick<DataSide, "domains" | "migrations" | "recovery" | "replication">;
     leases(): LeaseSide;
     bypass: LeaseBypass;
+    stale: Pick<StaleReplicas, "whyStale">;
     nameOf(host: string): string;
     /** Asks another host for the generation of its complete copy of the VM; undefined if it has none. */
     replicaOn(host: string, domain: string, signal: AbortSignal): Promise<number | undefined>;
@@ -54,6 +56,7 @@ type LocalDeps = Pick<
   | "data"
   | "leases"
   | "bypass"
+  | "stale"
   | "mayRun"
   | "isExcluded"
   | "isExpectedBack"

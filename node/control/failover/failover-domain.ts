@@ -291,7 +291,7 @@ export class FailoverDomain {
       this.#read = await readFacts(this.#deps, this.id);
       this.#readAtMs = nowMs();
     }
-    const { record: _record, pointsOf: _pointsOf, leavingFor, ...read } = this.#read;
+    const { record: _record, pointsOf: _pointsOf, staleOn: _staleOn, leavingFor, ...read } = this.#read;
     const state = this.#state;
     if (!this.isHolder || this.#hasMajority()) this.#wantsPause = false;
     const isNamed = leavingFor === this.lendingTo || leavingFor === state.record?.claim.heir;

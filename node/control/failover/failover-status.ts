@@ -32,6 +32,8 @@ export type HolderStatus = {
   /** The voters whose clocks run faster than this host's, and by which factor. */
   fastClocks: readonly { host: string; rate: number }[];
   fitness: ReadonlyMap<string, Fitness | undefined>;
+  /** See `JournalFacts`. */
+  staleOn?: ReadonlyMap<string, string> | undefined;
 };
 
 export type WatcherStatus = {
@@ -102,6 +104,7 @@ export function lookAt(
     }),
     leaseMs: feed.leaseMsOf(id),
     isElected: claim.generation > (read?.journal?.generation ?? 0),
+    staleOn: read?.staleOn,
     fitness: new Map(claim.copies.map((host) => [host, upkeep.fitness(id, host)])),
   };
 }

@@ -14,6 +14,8 @@ export type JournalFacts = Pick<Facts, "journal" | "isStopped" | "copies"> & {
    * For each host that keeps a copy of the VM: the generation of the last complete recovery point that it has received.
    */
   pointsOf: ReadonlyMap<string, number | undefined>;
+  /** By host: why no failover may use its replica. */
+  staleOn: ReadonlyMap<string, string>;
 };
 
 /**
@@ -28,7 +30,7 @@ const MISSED_MAX = 3;
 const SHORT_INTERVAL_MS = 60_000;
 
 export async function readFacts(
-  { metadata, self, labels }: FailoverDeps,
+  { metadata, self, labels, stale }: FailoverDeps,
   domain: string,
 ): Promise<JournalFacts> {
   // Read the migrations first: if one ends between the two reads, the VM's record already shows its result.
@@ -40,12 +42,19 @@ export async function readFacts(
   const drawbackOf = (host: string): number =>
     replications.length > 1 ? labels.drawbackOf(domain, host) : 0;
   // The source of an unfinished migration to this host counts as a copy: it has the newest complete disks.
-  const copies = [...new Set([...sources, ...bestFirst(replications, archives, drawbackOf)])].filter(
+  const staleOn = new Map<string, string>();
+  for (const { host, everyMs } of replications) {
+    const why = everyMs === undefined ? undefined : await stale.whyStale({ domain, host, owner: self });
+    if (why !== undefined) staleOn.set(host, why);
+  }
+  const usable = replications.filter(({ host }) => !staleOn.has(host));
+  const copies = [...new Set([...sources, ...bestFirst(usable, archives, drawbackOf)])].filter(
     (host) => host !== self,
   );
   return {
     record,
     leavingFor,
+    staleOn,
     copies: copies.slice(0, COPIES_MAX),
     isStopped: record?.state === "stopped",
     pointsOf: new Map(replications.map(({ host, point }) => [host, point?.generation])),

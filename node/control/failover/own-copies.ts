@@ -136,6 +136,9 @@ export class OwnCopies {
         obstacle:
           "its replica is too old: it is from before the last failover, or before failover was enabled",
       };
+    const replicated = { domain, host: mine.host, owner: claim.owner };
+    const stale = adoption.from === "replica" ? await this.#deps.stale.whyStale(replicated) : undefined;
+    if (stale !== undefined) return { obstacle: `its replica ${stale}` };
     const fitness = await this.fitness(found.description);
     if (fitness.obstacle !== undefined) return { obstacle: fitness.obstacle };
     // Check the free memory only for a boot: a guest that exists on this host has its memory already.

@@ -144,7 +144,7 @@ export class MaintainLink {
       await this.#learnAll(records, host);
       return { kind: "answered", objections };
     } catch (error) {
-      return { kind: this.#kindOf(error, host) };
+      return { kind: this.#silentAfter(error, host) };
     }
   }
 
@@ -179,13 +179,13 @@ export class MaintainLink {
       await untilAborted(this.#deps.gossip.links.connect(host, RECORDS_PROTOCOL, signal).then(work), signal);
       return "answered";
     } catch (error) {
-      return this.#kindOf(error, host);
+      return this.#silentAfter(error, host);
     }
   }
 
-  #kindOf(error: unknown, peer: string): "older" | "silent" {
+  #silentAfter(error: unknown, peer: string): "silent" {
     this.#deps.log.debug("maintenance records were not exchanged", { peer, reason: messageOf(error) });
-    return (error as { code?: string }).code === "NETWORK_NO_PROTOCOL" ? "older" : "silent";
+    return "silent";
   }
 
   /** A record that cannot be read may hold a lock, so it fails the poll. */

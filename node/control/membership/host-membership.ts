@@ -57,6 +57,8 @@ export type MemberView = {
   name: string;
   status: MemberStatus;
   incarnation: number;
+  /** Changes with each start of the member's daemon. */
+  life: string;
   addresses: readonly string[];
   freeBytes: number;
   domainCount: number;
@@ -220,6 +222,7 @@ export class HostMembership {
       name: update.record.name,
       status: update.status,
       incarnation: update.record.incarnation,
+      life: update.record.life,
       addresses: update.record.addresses,
       freeBytes: update.record.freeBytes,
       domainCount: update.record.domainCount,

@@ -43,6 +43,9 @@ type Peer = PeerView & {
   told: readonly string[];
 };
 
+/** `refuse`: see `HostVersions.refuse`. */
+type PeersDeps = { links: Links; clock: Clock; log: Log; refuse?(host: string): Promise<void> };
+
 const ASK_TIMEOUT_MS = 5_000;
 /**
  * How long a host's answer about itself, such as its addresses, counts as new. An older answer is still used,
@@ -60,9 +63,11 @@ export class Peers {
   readonly #links: Links;
   readonly #clock: Clock;
   readonly #log: Log;
+  readonly #refuse: PeersDeps["refuse"];
   #onHosts: (hosts: readonly string[]) => void = () => {};
 
-  constructor({ links, clock, log }: { links: Links; clock: Clock; log: Log }) {
+  constructor({ links, clock, log, refuse }: PeersDeps) {
+    this.#refuse = refuse;
     this.#links = links;
     this.#clock = clock;
     this.#log = log;
@@ -136,7 +141,7 @@ export class Peers {
     const peer = this.#peers.get(host);
     if (peer === undefined) throw new NodeError("HOST_UNKNOWN", { query: host });
     if (peer.hasMoved || this.#clock.nowMs() - peer.askedAtMs > FACTS_FRESH_MS) {
-      const asked = this.ask(host).catch((error: unknown) => {
+      const asked = this.greet(host).catch((error: unknown) => {
         this.#log.debug("peer does not answer", { peer: host, reason: messageOf(error) });
       });
       if (peer.hasMoved || this.#links.meetingNeedOf(host) === "unknown") await asked;
@@ -171,11 +176,15 @@ export class Peers {
     throw new NodeError("PEER_UNREACHABLE", { host: this.nameOf(request.from), reason }, { cause: failure });
   }
 
-  /**
-   * Asks the host for its name, version and addresses, and keeps the answer. Throws PEER_UNREACHABLE,
-   * PEER_VERSION.
-   */
+  /** Returns the way to ask a host whether it would take a VM. Throws PEER_UNREACHABLE, PEER_VERSION, HOST_TOO_OLD. */
   async ask(host: string): Promise<HostAsker> {
+    const asker = await this.greet(host);
+    await this.#refuse?.(host);
+    return asker;
+  }
+
+  /** Like `ask`, for requests that only read: the host may run any version. Keeps its name and addresses. */
+  async greet(host: string): Promise<HostAsker> {
     const peer = this.#peers.get(host);
     if (peer === undefined) throw new NodeError("HOST_UNKNOWN", { query: host });
     const signal = AbortSignal.timeout(ASK_TIMEOUT_MS);
@@ -200,7 +209,7 @@ export class Peers {
 
   /** Asks the host for its current description of itself. Throws PEER_UNREACHABLE, PEER_VERSION. */
   async factsOf(host: string): Promise<HostFacts> {
-    await this.ask(host);
+    await this.greet(host);
     return this.#peers.get(host)!.facts!;
   }
 

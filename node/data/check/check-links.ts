@@ -3,7 +3,7 @@
 import { z } from "zod";
 import { messageOf } from "../../../protocol/errors.ts";
 import { KeyedLock, untilAborted } from "../../../storage/turns.ts";
-import { wordsOf } from "../../errors/peer-words.ts";
+import { versionRefusalIn, wordsOf } from "../../errors/peer-words.ts";
 import type { Channel, Network } from "../../transport/network.ts";
 import { BulkConnection, type BulkDeps, LinkLost } from "../transfer/connection.ts";
 import {
@@ -114,7 +114,8 @@ export class CheckLinks {
       this.#signal.throwIfAborted();
       // Retrying is safe: all requests are idempotent.
       if (known !== undefined) return this.#exchange(host, request);
-      const error = new LinkLost(`${await this.#deps.nameOf(host)} does not answer`, { cause });
+      const silence = `${await this.#deps.nameOf(host)} does not answer`;
+      const error = new LinkLost(versionRefusalIn(cause) ?? silence, { cause });
       this.#lost.set(host, { error, atMs: performance.now() });
       throw error;
     }

@@ -15,9 +15,8 @@ import { NodeError } from "../../errors/errors.ts";
 import { nodeErrorOf } from "../../errors/told-errors.ts";
 import { isOff } from "../../hypervisors/hypervisor.ts";
 import { dataBytesOf } from "../../hypervisors/kernel/data-bytes.ts";
-import type { Network } from "../../transport/network.ts";
 import type { CopiesDeps } from "../domains/copies/copies.ts";
-import { awaitDisks } from "../domains/disks/answering-disks.ts";
+import { awaitDisks, hangingDiskOf } from "../domains/disks/answering-disks.ts";
 import { readGenerationLog } from "../domains/disks/stored-log.ts";
 import type { Freezer } from "../quiesce/freezer.ts";
 import { BulkConnection } from "../transfer/connection.ts";
@@ -45,7 +44,6 @@ export type MigrationsDeps = CopiesDeps &
   PointFirstDeps &
   RestartingDeps &
   ThawDeps & {
-    network: Network;
     limits: { atOnceMax: number };
     points: IncomingDeps["points"];
     checkArrival: IncomingDeps["checkArrival"];
@@ -72,18 +70,21 @@ export class Migrations {
    * may run again.
    */
   readonly #thawing = new Map<string, Promise<void>>();
+  /** By VM: the id of a migration that goes on when the VM's disks answer. */
+  readonly #postponed = new Map<string, string>();
   readonly #restored = Promise.withResolvers<void>();
   #isStopped = false;
 
   constructor(deps: MigrationsDeps) {
     this.#deps = deps;
     deps.domains.jobs.migrationOf = (domain) =>
-      this.outgoing(domain)?.context.migration ?? this.#incoming.idOf(domain);
+      this.outgoing(domain)?.context.migration ?? this.#incoming.idOf(domain) ?? this.#postponed.get(domain);
     deps.domains.jobs.forgetEnded = (domain) => this.#forgetEnded(domain);
     this.#restarting = new Restarting(deps);
     this.#incoming = new IncomingMigrations({
       ...deps,
       leaving: (domain) => this.#allOutgoing(domain).find(({ isLeaving }) => isLeaving)?.context.migration,
+      admitSource: (host) => deps.network.admit(host),
       thawed: (domain) => this.#thawing.get(domain),
     });
     this.#queue = new MigrationQueue({
@@ -336,7 +337,8 @@ export class Migrations {
   }
 
   async #sendAndStart(place: MigrationPlace, hook: PreMigrate): Promise<void> {
-    const { domain } = place.record;
+    const { domain, destination } = place.record;
+    await this.#deps.network.refuse(destination);
     const layers = await this.#sendLayers(place, hook);
     const point = new PointFirst(this.#deps, place);
     if (!(await point.isWorthwhile())) return this.#start(place, { hook, layers });
@@ -461,16 +463,37 @@ export class Migrations {
 
   async #restore(): Promise<void> {
     for (const entry of await this.#deps.metadata.journal.list()) {
-      try {
-        if (await wouldThaw(entry, this.#deps)) this.#thaw(entry.domain);
-        else if (entry.role === "source") await this.#restoreSource(entry.domain, entry.record);
-        else await this.#incoming.restore(entry);
-      } catch (error) {
-        this.#deps.log.error("a migration could not be continued after the restart", {
-          migration: entry.record.migration,
-          reason: messageOf(error),
-        });
-      }
+      const { domain, record } = entry;
+      const hangs = (await hangingDiskOf(this.#deps, domain, { reads: true })) !== undefined;
+      const goOn = (work: Promise<void>): Promise<void> =>
+        work.catch((error: unknown) =>
+          this.#deps.log.error("a migration could not be continued after the restart", {
+            migration: record.migration,
+            reason: messageOf(error),
+          }),
+        );
+      if (hangs) this.#thawing.set(domain, goOn(this.#restoreLater(domain, record.migration)));
+      else await goOn(this.#restoreEntry(entry));
+    }
+  }
+
+  async #restoreEntry(entry: JournalEntry): Promise<void> {
+    if (await wouldThaw(entry, this.#deps)) this.#thaw(entry.domain);
+    else if (entry.role === "source") await this.#restoreSource(entry.domain, entry.record);
+    else await this.#incoming.restore(entry);
+  }
+
+  async #restoreLater(domain: string, migration: string): Promise<void> {
+    this.#postponed.set(domain, migration);
+    try {
+      await hangingDiskOf(this.#deps, domain, { reads: true, patience: Infinity });
+      // `recover` may have ended the migration meanwhile.
+      const entry = this.#isStopped ? undefined : await this.#deps.metadata.journal.get(migration);
+      if (entry === undefined) return;
+      if (await wouldThaw(entry, this.#deps)) await untilMayRun(domain, this.#deps);
+      await this.takeUp(domain);
+    } finally {
+      this.#postponed.delete(domain);
     }
   }
 

@@ -14,6 +14,7 @@ import type { TermsRecord } from "../../../storage/metadata/point-records.ts";
 import type { DomainRecord, VbdRecord } from "../../../storage/metadata/records.ts";
 import { Turns } from "../../../storage/turns.ts";
 import { fits, NOT_FOLLOWED } from "../attachment/writes-since.ts";
+import { hangingDiskOf } from "../domains/disks/answering-disks.ts";
 import { disksOf } from "../domains/disks/closed-writes.ts";
 import { changeOf } from "../domains/disks/vbd-identity.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
@@ -84,6 +85,7 @@ export class PointSources {
       const record = await metadata.domains.get(domain);
       if (record?.owner !== self || !isOffState(record.state) || rest.described !== this.#described(record))
         continue;
+      if ((await hangingDiskOf(this.#deps, domain, { reads: true })) !== undefined) continue;
       // libvirt may have started the guest, and the last daemon may have died before it had recorded that.
       if (!(await this.#areUnchanged(record, rest.identities))) continue;
       const disks = disksOf(record, await domains.vbds.vbdsOf(record));

@@ -6,7 +6,7 @@ import type { Claim } from "../../../protocol/failover/claim.ts";
 import type { Schedule as ToldSchedule } from "../../../protocol/messages.ts";
 import { BLOCK_SIZE_BYTES } from "../../../protocol/units.ts";
 import type { ReplicationRecord } from "../../../storage/metadata/records.ts";
-import { wordsOf } from "../../errors/peer-words.ts";
+import { versionRefusalIn, wordsOf } from "../../errors/peer-words.ts";
 import type { ReplicaStatus } from "../../ipc/data-side.ts";
 import type { RateLimiter } from "../transfer/rate-limiter.ts";
 import type { LackingCopies } from "./lacking-copies.ts";
@@ -115,5 +115,5 @@ export function problemOf(
   const { code } = error as { code?: string };
   if (code === "HOST_UNKNOWN")
     return `${host} was revoked, or has left the cluster; ${toType`sojourn protect ${domain} --off ${host}`} ends this`;
-  return messageOf(error);
+  return versionRefusalIn(error) ?? messageOf(error);
 }

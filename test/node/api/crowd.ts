@@ -103,6 +103,7 @@ export async function crowdHandlers(all: GossipHosts, { hosts, domainsEach }: Cr
     narrowPaths: () => [],
     reach: { wayTo: () => undefined, usedRelays: () => [], usage: {} },
     isHidden: () => false,
+    versions: { survey: async () => [] },
     recovery: { isExcluded: () => false },
     portsProblem: () => undefined,
     maintain: { store: { records: new Map() }, wallMs: Date.now },

@@ -74,6 +74,7 @@ async function partsOf({
     membership: { isTwice: () => false, view: () => ({ status: "alive", sinceMs: 0 }) },
     migrations: { completed: () => undefined, failed: () => undefined },
     networks: { all: () => [] },
+    versions: { refuse: async () => undefined },
     recovery: { knowCustody: async () => undefined },
     onProgress: () => () => undefined,
     failover: { look: () => undefined },

@@ -103,10 +103,4 @@ describe("the verdict of a poll", () => {
     expect(verdict({ kind: "silent" }, "rebooting", { without: ["b"] })).toBe("");
     expect(verdict(AGREES, "servicing", { without: ["b"] })).toBe("b is being serviced");
   });
-
-  test("an earlier version is a risk to accept, and does not clear a stored lock", () => {
-    expect(verdict({ kind: "older" }, "done")).toContain("earlier version");
-    expect(verdict({ kind: "older" }, "done", { accepted: ["older"] })).toBe("");
-    expect(verdict({ kind: "older" }, "servicing", { accepted: ["older"] })).toBe("b is being serviced");
-  });
 });

@@ -1,10 +1,11 @@
 /** Tests data processes with a disk that hangs. A synchronous call to it would block the test. */
 
 import { spawn } from "node:child_process";
-import { closeSync, existsSync, openSync, writeFileSync } from "node:fs";
+import fs, { closeSync, existsSync, openSync, writeFileSync } from "node:fs";
+import { syncBuiltinESMExports } from "node:module";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
-import { afterEach, beforeEach, describe, expect, onTestFinished, test } from "vitest";
+import { afterEach, beforeEach, describe, expect, onTestFinished, test, vi } from "vitest";
 import { lookAtSizes } from "../../../node/data/domains/disks/size-watch.ts";
 import { watchDisks } from "../../../storage/files/hanging-disks.ts";
 import { HangingDisk, STORAGE_DAEMON, takeOwnGroup } from "../../../testnet/harness/hanging-disk.ts";
@@ -85,6 +86,50 @@ describe.skipIf(!mayMount() || !existsSync("/dev/fuse") || !isInstalled(STORAGE_
       await written;
       await expect.poll(() => alpha.tryPoint(files)).toEqual([]);
       expect((await beta.disk(files)).equals(await alpha.disk(files))).toBe(true);
+    });
+
+    test("holds up only its own VM when the daemon starts, whose disks are served first thing afterwards", async () => {
+      const { alpha, beta } = hosts;
+      for (const id of [files, web]) await alpha.protect(id, beta);
+      await alpha.write(files, { block: 3, byte: 7 });
+      await alpha.stop();
+      await disk.hang({ secondsMax: 150 });
+      await alpha.start();
+      expect(await hangingOn(alpha)).toEqual([disk.path]);
+      await alpha.write(web, { block: 3, byte: 7 });
+      await alpha.point(web);
+      const point = alpha.tryPoint(files);
+      await resume();
+      expect(await point).toEqual([]);
+      expect((await beta.disk(files)).equals(await alpha.disk(files))).toBe(true);
+      await alpha.write(files, { block: 4, byte: 8 });
+    });
+
+    test("gets no synchronous call from reports and regular checks, so it may begin to hang at any moment", async () => {
+      const { alpha } = hosts;
+      const calls: string[] = [];
+      for (const name of ["statSync", "lstatSync", "openSync", "existsSync", "realpathSync"] as const) {
+        const real = fs[name] as (...args: unknown[]) => never;
+        const spy = vi.spyOn(fs, name).mockImplementation((...args: unknown[]) => {
+          if (args[0] === disk.path || `${args[0]}`.startsWith(`/proc/${process.pid}/fd/`)) calls.push(name);
+          return real(...args);
+        });
+        onTestFinished(() => {
+          spy.mockRestore();
+          syncBuiltinESMExports();
+        });
+      }
+      syncBuiltinESMExports();
+      const record = (await alpha.parts.metadata.domains.get(files))!;
+      expect(await alpha.service.status.reportAll([{ record, guest: true, generations: [0] }])).toMatchObject(
+        [{ hypervisorState: "running" }],
+      );
+      await alpha.service.checks.list();
+      await alpha.parts.starts.poll();
+      await lookAtSizes(alpha.parts);
+      expect(calls).toEqual([]);
+      expect(alpha.parts.domains.vbds.displacements(files)).toEqual([]);
+      expect(calls).toContain("statSync");
     });
 
     test("holds up only its own replica, which gets its point afterwards", async () => {

@@ -160,6 +160,7 @@ function trustingControl(
       isMember: () => true,
       pointsOf,
     },
+    verdictOn: async () => "fits",
     mayRun: async () => [],
     doubtOfArrival: async () => undefined,
     isInMaintenance: async () => false,

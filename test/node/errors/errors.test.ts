@@ -163,6 +163,7 @@ const EXAMPLES: { [Code in NodeErrorCode]: NodeErrorFacts<Code> } = {
   DOMAIN_IMMOVABLE: { reason: "the disk /srv/data.img is missing", remedy: "name it" },
   DOMAIN_SPEC: { field: "memoryBytes", reason: "at least 4 MiB" },
   PEER_UNREACHABLE: { host: "bravo", reason: "connection refused" },
+  HOST_TOO_OLD: { older: "bravo", newer: "alpha", oldest: "0.6.0", version: "0.7.0" },
   PEER_VERSION: { host: "bravo", ours: 41, theirs: 43 },
   PEER_REFUSED: { host: "bravo", reason: "a moon phase" },
   COMMANDS_NOT_TAKEN: { host: "bravo", from: "alpha", command: "migrate" },

@@ -25,7 +25,7 @@ import { NodeError } from "../../../errors/errors.ts";
 import { isOff } from "../../../hypervisors/hypervisor.ts";
 import type { ManagedDisk } from "../../../hypervisors/managed-machines.ts";
 import { setAsideFolders } from "../copies/undo-files.ts";
-import { removeNote } from "../disks/guest-files.ts";
+import { displacementsLater, removeNote } from "../disks/guest-files.ts";
 import { type HostVbds, type HostVbdsDeps, hypervisorOf } from "../disks/host-vbds.ts";
 import { withFormats } from "../disks/qcow2-vbds.ts";
 import { rearrangedLog } from "../disks/stored-log.ts";
@@ -123,7 +123,7 @@ export class ManagedDisks {
    * records name such a file until the next `follow` succeeds.
    */
   async displacement(record: DomainRecord, status: { isSilent?: boolean }): Promise<NodeError | undefined> {
-    const errors = this.#host.vbds.displacements(record.id);
+    const errors = await displacementsLater(this.#host.vbds, record.id);
     // If the manager does not answer, the file may still be in use.
     if (errors.length === 0 || status.isSilent) return errors[0];
     const { other, former } = await this.#difference(record).catch(() => NO_DIFFERENCE);

@@ -34,6 +34,8 @@ export type CopiesDeps = ArrivingNetworksDeps &
     metadata: Metadata;
     paths: HostPaths;
     room: Pick<ReceptionRoom, "refuse">;
+    /** Throws if this host takes nothing from the source. For channels that `VersionGate` has not checked. */
+    admitSource?(source: string): Promise<void>;
   };
 
 /**
@@ -64,6 +66,7 @@ type Place = { vbd: VbdDescription; record: VbdRecord | undefined; path: string 
  * of copies that are here already is subtracted.
  */
 export async function examineCopies(deps: CopiesDeps, arrival: Arrival): Promise<ExaminedCopies> {
+  await deps.admitSource?.(arrival.source);
   const { domain, generation, source, isOff, hypervisor } = arrival;
   const { metadata, self, hostName, room } = deps;
   const hugePageBytes = hypervisor.manager?.hugePageBytesOf(domain.config) ?? 0;

@@ -1,8 +1,9 @@
 /** Finds the disks whose writes wait for disk space, and the file systems that are full. */
 
-import { statSync } from "node:fs";
 import { dirname } from "node:path";
 import { setTimeout as pause } from "node:timers/promises";
+import { statOrLast } from "../../../../storage/files/hanging-disks.ts";
+import { unlessMissing } from "../../../../storage/files/missing.ts";
 import type { DomainRecord } from "../../../../storage/metadata/records.ts";
 import type { FullDisk } from "../../../contract/api.ts";
 import { NodeError } from "../../../errors/errors.ts";
@@ -22,9 +23,10 @@ export async function fullDisksOf(
     ...(status.fullVbds ?? []),
   ]);
   if (waiting.size === 0) return [];
-  return (await domains.vbds.vbdsOf(record)).flatMap(({ name, path }, vbd) => {
-    return waiting.has(vbd) ? [{ vbd: name, path, fullPath: mountPointOf(path) }] : [];
-  });
+  const full = (await domains.vbds.vbdsOf(record)).filter((_, vbd) => waiting.has(vbd));
+  return Promise.all(
+    full.map(async ({ name, path }) => ({ vbd: name, path, fullPath: await mountPointOf(path) })),
+  );
 }
 
 type Asked = { domains: { vbds: HostVbds }; status(): Promise<DomainStatus> };
@@ -56,10 +58,10 @@ export function fullPathsOf(disks: readonly FullDisk[]): string {
 }
 
 /** The mount point of the file's file system. For a device, its own path. */
-function mountPointOf(path: string): string {
-  const file = statSync(path, { throwIfNoEntry: false });
+async function mountPointOf(path: string): Promise<string> {
+  const file = await statOrLast(path).catch(unlessMissing);
   if (file === undefined || file.isBlockDevice()) return path;
   let root = dirname(path);
-  while (root !== "/" && statSync(dirname(root)).dev === file.dev) root = dirname(root);
+  while (root !== "/" && (await statOrLast(dirname(root))).dev === file.dev) root = dirname(root);
   return root;
 }

@@ -139,6 +139,17 @@ export class GuestFiles implements GuestBond {
   }
 }
 
+/** Like `vbds.displacements`, for regular checks and reports. It makes synchronous calls only to a displaced file. */
+export async function displacementsLater(
+  vbds: { guestFiles(domain: string): GuestFiles | undefined; displacements(domain: string): NodeError[] },
+  domain: string,
+): Promise<NodeError[]> {
+  const displaced = await Promise.all(
+    vbds.guestFiles(domain)?.held.map((file) => file.isDisplacedLater()) ?? [true],
+  );
+  return displaced.includes(true) ? vbds.displacements(domain) : [];
+}
+
 /** Finds the files that the VM's guest uses, or that its next guest will. Throws VBD_REPLACED if one cannot be found. */
 export async function locate(domain: FilesOfDomain, detached: readonly string[] = []): Promise<Located> {
   const { record, hypervisor, paths, notePath } = domain;

@@ -1,11 +1,11 @@
 /** Detects disks that were enlarged by hand or need more room, and updates records, guests and other hosts. */
 
 import { setImmediate as nextTurn } from "node:timers/promises";
-import { messageOf, quietly } from "../../../../protocol/errors.ts";
+import { messageOf } from "../../../../protocol/errors.ts";
 import { qcow2Names } from "../../../../protocol/qcow2-names.ts";
-import { roomOf } from "../../../../storage/blocks/qcow2-layout.ts";
-import { hangs } from "../../../../storage/files/hanging-disks.ts";
-import { sizeOfPath } from "../../../../storage/files/path-size.ts";
+import { mayNeedRoom, roomOf } from "../../../../storage/blocks/qcow2-layout.ts";
+import { hangs, unlessHanging } from "../../../../storage/files/hanging-disks.ts";
+import { sizeOfPathLater } from "../../../../storage/files/path-size.ts";
 import type { Metadata } from "../../../../storage/metadata/metadata.ts";
 import type { DomainRecord, VbdRecord } from "../../../../storage/metadata/records.ts";
 import type { Log } from "../../../system/log.ts";
@@ -45,7 +45,7 @@ export async function lookAtSizes(
     // A drive without running guests may be asleep, and must stay so.
     const reads = domains.vbds.attachment(vbd.domain) !== undefined;
     if (record?.owner !== self || (await hangs(vbd.path, { reads }))) continue;
-    if (quietly(() => isResized(vbd, record, domains))) resized.add(vbd.domain);
+    if (await isResized(vbd, record, domains).catch(() => false)) resized.add(vbd.domain);
     if (index % DISKS_AT_ONCE === 0) await nextTurn();
   }
   for (const domain of reported.keys()) if (!resized.has(domain)) reported.delete(domain);
@@ -68,14 +68,17 @@ export async function lookAtSizes(
 }
 
 /** Whether the disk's recorded size needs an update. Throws if the file is missing; its next use reports that. */
-function isResized(vbd: VbdRecord, record: DomainRecord, domains: HostDomains): boolean {
+async function isResized(vbd: VbdRecord, record: DomainRecord, domains: HostDomains): Promise<boolean> {
   const { domain, name, sizeBytes } = vbd;
-  const path = domains.vbds.usedPathOf(vbd);
-  if (!qcow2Names(record).includes(name)) return sizeOfPath(path) !== sizeBytes;
+  const held = domains.vbds.guestFiles(domain)?.held.find((file) => file.path === vbd.path);
+  const path = held !== undefined && (await held.isDisplacedLater()) ? held.link : vbd.path;
+  const foundBytes = (await unlessHanging(vbd.path, () => sizeOfPathLater(path))) ?? sizeBytes;
+  if (!qcow2Names(record).includes(name)) return foundBytes !== sizeBytes;
   // A running `sojourn export` fails if the disk grows. So during one, grow the disk only once the file has outgrown
   // it.
-  if (domains.vbds.attachment(domain)?.roundOf(0) !== undefined) return sizeOfPath(path) > sizeBytes;
+  if (domains.vbds.attachment(domain)?.roundOf(0) !== undefined) return foundBytes > sizeBytes;
   // The recorded size of a qcow2 image must grow before the file reaches it, because our export refuses writes beyond
   // that size.
+  if (!(await unlessHanging(vbd.path, () => mayNeedRoom(path, sizeBytes)))) return false;
   return (roomOf(path, sizeBytes) ?? sizeBytes) > sizeBytes;
 }

@@ -120,7 +120,7 @@ async function note(
   { self, metadata, domains, migrations, changed }: GuestEndDeps,
 ): Promise<boolean> {
   // Read this before the record: the start-up check takes no lock, and may store a crash while the hypervisor is asked.
-  const { haveBegun } = domains.startUp;
+  const haveBegun = domains.startUp.haveBegun && domains.startUp.postponed(id) === undefined;
   const record = await metadata.domains.get(id);
   if (record?.owner !== self || (record.state !== "running" && record.state !== "suspended")) return true;
   const { state, isSilent } = await domains.hypervisor(record.hypervisor).status(id);

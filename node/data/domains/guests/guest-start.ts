@@ -5,6 +5,7 @@ import { hangingAmong } from "../../../../storage/files/hanging-disks.ts";
 import type { DomainRecord } from "../../../../storage/metadata/records.ts";
 import { type Hypervisor, isOff, type Manager } from "../../../hypervisors/hypervisor.ts";
 import { hangingDiskOf } from "../disks/answering-disks.ts";
+import { displacementsLater } from "../disks/guest-files.ts";
 import { type GuestEndDeps, noteEnd } from "./guest-end.ts";
 import { isInLine } from "./present-guest.ts";
 
@@ -74,7 +75,8 @@ export class GuestStarts {
     for (const record of await this.#own()) {
       const files = this.#deps.domains.vbds.guestFiles(record.id)?.held ?? [];
       if ((await hangingAmong(files)).length > 0) continue;
-      if (this.#polled.has(record.id) || isInLine(this.#deps.domains, record)) continue;
+      const displacements = await displacementsLater(this.#deps.domains.vbds, record.id);
+      if (this.#polled.has(record.id) || isInLine(this.#deps.domains, record, displacements)) continue;
       this.#polled.add(record.id);
       await this.#look(record.id);
       this.#polled.delete(record.id);

@@ -56,10 +56,14 @@ export async function fitToGuest(
 }
 
 /** True if the disks are known to need no opening or closing. Does not query the hypervisor. */
-export function isInLine(domains: Pick<Domains, "vbds" | "hypervisor">, record: DomainRecord): boolean {
+export function isInLine(
+  domains: Pick<Domains, "vbds" | "hypervisor">,
+  record: DomainRecord,
+  displacements = domains.vbds.displacements(record.id),
+): boolean {
   const { vbds } = domains;
   const files = vbds.guestFiles(record.id);
-  if (vbds.displacements(record.id).length > 0) return false;
+  if (displacements.length > 0) return false;
   if (domains.hypervisor(record.hypervisor).manager === undefined) return files?.isOutdated !== true;
   return files !== undefined && !isOfOtherGuest(vbds, record);
 }

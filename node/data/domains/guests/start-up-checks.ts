@@ -2,8 +2,10 @@
 
 import { setTimeout as pause } from "node:timers/promises";
 import { messageOf } from "../../../../protocol/errors.ts";
+import { hangingAmong, type ProbeOptions } from "../../../../storage/files/hanging-disks.ts";
 import type { DomainRecord } from "../../../../storage/metadata/records.ts";
 import { type Hypervisor, hasEnded } from "../../../hypervisors/hypervisor.ts";
+import { firstWhenAnswering, hangingDiskOf } from "../disks/answering-disks.ts";
 import type { HostVbds, HostVbdsDeps } from "../disks/host-vbds.ts";
 import { tellSizes } from "../disks/vbd-growth.ts";
 import type { Jobs } from "../jobs.ts";
@@ -32,6 +34,9 @@ export class StartUpChecks {
   readonly #domains: Domains;
   readonly #deps: Deps;
   readonly #pending = new Set<string>();
+  /** The checks that wait for a disk. */
+  readonly #postponed = new Map<string, Promise<void>>();
+  #allAsked: Promise<unknown> | undefined;
 
   constructor(domains: Domains, deps: Deps) {
     this.#domains = domains;
@@ -45,8 +50,38 @@ export class StartUpChecks {
     return this.#pending.has(id);
   }
 
-  /** Opens the disks of a guest that has run on, or records its end. Repeats that later if the hypervisor does not answer. */
+  /** Resolves when the VM's check is over; undefined unless that waits for a disk. */
+  postponed(id: string): Promise<void> | undefined {
+    return this.#postponed.get(id);
+  }
+
+  /** Checks the VM now, or, if one of its disks hangs, when that answers. */
   async begin(record: DomainRecord): Promise<void> {
+    // Ask all disks at once first, so that the start waits only once for a file server with many of them.
+    this.#allAsked ??= this.#deps.metadata.vbds.list().then((files) => hangingAmong(files));
+    await this.#allAsked;
+    const hanging = await hangingDiskOf(this.#deps, record.id, probeOf(record));
+    if (hanging === undefined) await this.#begin(record);
+    else this.#postpone(record, hanging);
+  }
+
+  #postpone(known: DomainRecord, { message: reason }: Error): void {
+    const { self, metadata, log } = this.#deps;
+    const { id, generation } = known;
+    log.warn("a VM's disks are served when they answer", { domain: id, reason });
+    const work = async (): Promise<void> => {
+      const record = await metadata.domains.get(id);
+      if (record?.owner === self && record.generation === generation) await this.#begin(record);
+    };
+    const checked = firstWhenAnswering(this.#deps, id, { ...probeOf(known), work })
+      // The metadata has been closed, because the daemon stops.
+      .catch(() => undefined)
+      .finally(() => this.#postponed.delete(id));
+    this.#postponed.set(id, checked);
+  }
+
+  /** Opens the disks of a guest that has run on, or records its end. Repeats that later if the hypervisor does not answer. */
+  async #begin(record: DomainRecord): Promise<void> {
     await this.#check(record);
     // Ignore the error: the metadata has been closed, because the daemon stops.
     if (this.isPending(record.id)) this.#repeat(record).catch(() => undefined);
@@ -143,4 +178,9 @@ export class StartUpChecks {
     // disk is never enlarged under a guest that cannot be told, so that guest knows the size since its start.
     await tellSizes(domains, fitting, await domains.vbds.vbdsOf(fitting)).catch(() => undefined);
   }
+}
+
+/** A drive without running guests may be asleep, and must stay so. */
+function probeOf({ state }: DomainRecord): ProbeOptions {
+  return { reads: state === "running" || state === "suspended" };
 }

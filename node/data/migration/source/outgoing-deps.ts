@@ -9,7 +9,6 @@ import { travellingConfig } from "../../../../protocol/travelling-state.ts";
 import type { DomainRecord } from "../../../../storage/metadata/records.ts";
 import type { SpareCores } from "../../../system/spare-cores.ts";
 import type { HostSigner } from "../../../transport/host-signer.ts";
-import type { Network } from "../../../transport/network.ts";
 import type { DataDeps } from "../../deps.ts";
 import type { KeptMemory } from "../../domains/copies/kept-memory.ts";
 import type { HostDomains } from "../../domains/host-domains.ts";
@@ -18,13 +17,14 @@ import type { Hooks } from "../../hooks/hooks.ts";
 import type { Replication } from "../../replication/replication.ts";
 import type { GuardDeps } from "../../transfer/block-reader.ts";
 import type { HostLanes } from "../../transfer/lanes/host-lanes.ts";
+import type { VersionGate } from "../../version-gate.ts";
 import type { Turn } from "../turn.ts";
 import type { SourceOptions } from "./source-deps.ts";
 
 export type OutgoingDeps = DataDeps<
   "self" | "hostName" | "metadata" | "clock" | "log" | "faults" | "changed"
 > & {
-  network: Network;
+  network: VersionGate;
   lanes: HostLanes;
   domains: HostDomains;
   cores: SpareCores;

@@ -230,7 +230,10 @@ export class OutgoingMigration {
       this.#initial,
       hasQcow2 ? { ...context, firstBlocks: openingBlocks(files, { isExact: false }) } : context,
       {
-        network,
+        // A migration that has begun must reach its end, whichever version the destination runs by then.
+        network: {
+          dial: (...to) => (this.state.phase === "negotiating" ? network : network.ungated).dial(...to),
+        },
         lanes: this.#deps.lanes,
         hypervisor: domains.hypervisor(context.domain.hypervisor),
         attachment,

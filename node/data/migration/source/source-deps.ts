@@ -31,7 +31,7 @@ import type { ReplicationAccess } from "./travelling-replication.ts";
 export type Resting = { leaves(): Promise<void>; stays(): Promise<void> };
 
 export type SourceDeps = DataDeps<"clock" | "log" | "faults"> & {
-  network: Network;
+  network: Pick<Network, "dial">;
   lanes?: HostLanes;
   hypervisor: Hypervisor;
   attachment: Attachment;

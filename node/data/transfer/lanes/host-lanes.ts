@@ -27,7 +27,7 @@ import { ReceivingChannel } from "./receiving-channel.ts";
 import { SendingChannel, type Transfer } from "./sending-channel.ts";
 import type { ThreadStart } from "./wire.ts";
 
-const LANES_PROTOCOL = "/sojourn/lanes/2.0.0";
+export const LANES_PROTOCOL = "/sojourn/lanes/2.0.0";
 const KEY_BYTES = 32;
 const [REFUSED, ACCEPTED] = [0, 1];
 const OPEN_TIMEOUT_MS = 10_000;

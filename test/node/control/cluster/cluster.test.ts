@@ -5,11 +5,18 @@
 import { chmod, mkdir, readFile, rm, writeFile } from "node:fs/promises";
 import { join } from "node:path";
 import { setTimeout as pause } from "node:timers/promises";
-import { afterEach, expect, test } from "vitest";
+import { afterEach, expect, onTestFinished, test } from "vitest";
 import { readClusterFile } from "../../../../node/control/cluster/cluster-file.ts";
 import { ALL_INVITATIONS, invitationId } from "../../../../node/control/cluster/invitations.ts";
+import { InviterDial } from "../../../../node/control/cluster/inviter-dial.ts";
+import { encodeRequest } from "../../../../node/control/cluster/join.ts";
 import { parseToken } from "../../../../node/control/cluster/token.ts";
-import { MEMBERS_PROTOCOL, SECRETS_PROTOCOL } from "../../../../node/transport/cluster-keys.ts";
+import { NO_LOG } from "../../../../node/system/log.ts";
+import {
+  JOIN_PROTOCOL,
+  MEMBERS_PROTOCOL,
+  SECRETS_PROTOCOL,
+} from "../../../../node/transport/cluster-keys.ts";
 import type { Connection } from "../../../../node/transport/network.ts";
 import { signStatement } from "../../../../node/transport/signing.ts";
 import { encodeExchange } from "../../../../protocol/members/exchange.ts";
@@ -421,4 +428,30 @@ test("a member that gossips forged statements again and again is named in the lo
   }
   expect(heard("wrong-statement")).toHaveLength(1);
   expect(names(alpha)).toEqual(["alpha", "hostile"]);
+});
+
+test.each([
+  ["the inviting host runs a Sojourn before", { version: "0.4.0", oldest: "0.0.0" }],
+  ["beta runs a Sojourn before 98.0.0", { version: "99.0.0", oldest: "98.0.0" }],
+])("a join is refused before the token is used if %s", async (message, release) => {
+  const alpha = await ClusterNode.start("alpha", undefined, release);
+  nodes.push(alpha);
+  await alpha.cluster.create(alpha.described());
+  const refusal = { code: "HOST_TOO_OLD", message: expect.stringContaining(message) };
+  await expect((await start("beta")).join(await alpha.invite())).rejects.toMatchObject(refusal);
+  expect([alpha.cluster.members().length, alpha.cluster.invitations().length]).toEqual([1, 1]);
+});
+
+test("a later release refuses a joining host that tells no version", async () => {
+  const alpha = await ClusterNode.start("alpha", undefined, { version: "0.8.0", oldest: "0.7.0" });
+  nodes.push(alpha);
+  await alpha.cluster.create(alpha.described());
+  const { identity } = await start("beta");
+  const dial = new InviterDial(parseToken(await alpha.invite()), { ...identity, log: NO_LOG });
+  onTestFinished(() => dial.stop());
+  const channel = await (await dial.connect(AbortSignal.timeout(30_000))).open(JOIN_PROTOCOL);
+  await channel.send(encodeRequest({ name: "beta", addresses: { control: [], data: [] } }));
+  const { value: answer } = await channel.frames().next();
+  expect(Buffer.from(answer!).toString()).toContain("beta runs a Sojourn before 0.7.0");
+  expect([alpha.cluster.members().length, alpha.cluster.invitations().length]).toEqual([1, 1]);
 });

@@ -11,6 +11,8 @@ import { Cluster } from "../../../../node/control/cluster/cluster.ts";
 import { ClusterGossip } from "../../../../node/control/cluster/gossip.ts";
 import { requestMembership, serveJoins } from "../../../../node/control/cluster/join.ts";
 import { parseToken } from "../../../../node/control/cluster/token.ts";
+import { HostVersions } from "../../../../node/control/peers/host-versions.ts";
+import { Links } from "../../../../node/control/peers/links.ts";
 import { systemClock } from "../../../../node/system/clock.ts";
 import { createLog, type Log } from "../../../../node/system/log.ts";
 import { ClusterKeys } from "../../../../node/transport/cluster-keys.ts";
@@ -18,6 +20,7 @@ import type { Identity } from "../../../../node/transport/identity.ts";
 import { loadOrCreateIdentity } from "../../../../node/transport/identity.ts";
 import { Libp2pNetwork } from "../../../../node/transport/libp2p-network.ts";
 import { signStatement } from "../../../../node/transport/signing.ts";
+import { RELEASE } from "../../../../node/version.ts";
 
 export class ClusterNode {
   readonly name: string;
@@ -51,7 +54,7 @@ export class ClusterNode {
     this.audited = deps.audited;
   }
 
-  static async start(name: string, folder?: string): Promise<ClusterNode> {
+  static async start(name: string, folder?: string, release = RELEASE): Promise<ClusterNode> {
     const home = folder ?? (await mkdtemp(join(tmpdir(), "sojourn-cluster-")));
     const lines: string[] = [];
     const log: Log = createLog({ level: "info", sink: (line) => void lines.push(line) });
@@ -77,7 +80,19 @@ export class ClusterNode {
       else void telling.then(act);
     });
     await gossip.start();
-    await serveJoins(network, { cluster, log, audit });
+    const links = new Links({ network, clock }, { dialTimeoutMs: 10_000 });
+    const membership = {
+      view: () => undefined,
+      views: () => [],
+      isMember: () => true,
+      onChange: () => () => {},
+    };
+    const versions = new HostVersions(
+      { own: { ...release, name }, links, membership, nameOf: (host) => host, log },
+      join(home, "refused-versions.json"),
+    );
+    await versions.serve(network);
+    await serveJoins(network, { cluster, log, audit, versions });
     await network.start();
     return new ClusterNode({ name, folder: home, identity, cluster, keys, network, lines, audited });
   }

@@ -43,6 +43,18 @@ async function stage({ isAllowed = true } = {}) {
 }
 
 describe("if a domain is on another host", () => {
+  test.each(["alpha", "beta"] as const)(
+    "no command passes if %s knows that the other is too old",
+    async (newer) => {
+      const { asked, ...both } = await stage();
+      both[newer].gap = { older: "the other", newer, oldest: "0.6.0", version: "0.7.0" };
+      expect(await both.alpha.type("start", { domain: "web" })).toMatchObject({
+        error: { code: "HOST_TOO_OLD" },
+      });
+      expect([asked, both.beta.audited]).toEqual([[], []]);
+    },
+  );
+
   test("a command is carried out on the domain's host, returns its result, and is in both hosts' audit logs", async () => {
     const { alpha, beta, asked, ended } = await stage();
     const events: unknown[] = [];

@@ -24,9 +24,11 @@ import { AllowedHosts } from "../../../../node/control/cluster/allowed-hosts.ts"
 import { CommandSender } from "../../../../node/control/commands/command-sender.ts";
 import { CommandTaker } from "../../../../node/control/commands/command-taker.ts";
 import { COMMANDS_PROTOCOL } from "../../../../node/control/commands/frames.ts";
+import { NodeError } from "../../../../node/errors/errors.ts";
 import { systemClock } from "../../../../node/system/clock.ts";
 import { NO_LOG } from "../../../../node/system/log.ts";
 import type { ChannelHandler } from "../../../../node/transport/network.ts";
+import type { VersionGap } from "../../../../protocol/versions.ts";
 import { domainRecord } from "../../../contract/metadata-records.ts";
 import { MemoryMetadata } from "../../../storage/metadata/memory-metadata.ts";
 import { published } from "../../api/published.ts";
@@ -80,12 +82,20 @@ export class CommandHost {
   #handler!: ChannelHandler;
   /** By how many ms this host's clock is ahead. */
   aheadMs = 0;
+  /** Set if this host knows that it does not work with the other one. */
+  gap: VersionGap | undefined;
+  readonly #versions = {
+    refuse: async (): Promise<void> => {
+      if (this.gap !== undefined) throw new NodeError("HOST_TOO_OLD", this.gap);
+    },
+  };
 
   constructor(network: MemoryNetwork, options: CommandHostOptions & { dataDir: string }) {
     this.network = network;
     this.#options = options;
     this.sender = new CommandSender({
       links: { connect: (host) => this.#connect(host) },
+      versions: this.#versions,
       nameOf: (host) => host,
       nowMs: () => systemClock.nowMs() + this.aheadMs,
     });
@@ -115,6 +125,7 @@ export class CommandHost {
     const taker = new CommandTaker({
       hostName: this.network.self,
       allowed: this.allowed,
+      versions: this.#versions,
       dispatcher: this.dispatcher,
       nameOf: (host: string) => host,
       nowMs: () => systemClock.nowMs() + this.aheadMs,

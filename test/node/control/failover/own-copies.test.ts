@@ -29,6 +29,7 @@ type Facts = {
   isExcluded?: boolean;
   leaseObstacle?: string;
   freeBytes?: number;
+  stale?: string;
 };
 
 function copyWith(facts: Facts): Promise<OwnCopy> {
@@ -73,6 +74,7 @@ function copiesWith(facts: Facts, otherParts: object = {}): OwnCopies {
     }),
     pointsOf: async () => ({ points: [] }),
     shutdown: { obstacle: undefined },
+    stale: { whyStale: async () => facts.stale },
     isExcluded: () => facts.isExcluded ?? false,
     labels: NO_LABELS,
     ...otherParts,
@@ -112,6 +114,7 @@ test.each<[string, Facts]>([
   ["the cluster no longer admits it", { isExcluded: true }],
   ["delta has the VM", { adopter: "delta" }],
   ["it has recently failed to boot the VM", { isUnable: true }],
+  ["its replica gets no recovery points", { stale: "gets no recovery points" }],
   ["it has no fuse", { leaseObstacle: "it has no fuse" }],
   ["it has 1GiB of memory free, and the VM needs 2GiB", { freeBytes: GIB }],
 ])("a host does not start its copy, and says: %s", async (obstacle, facts) => {

@@ -13,8 +13,6 @@ import { REPLICATION_ACTIONS } from "./replication.ts";
 import { VM_ACTIONS } from "./vm.ts";
 
 const DISK_BYTES = 1 << 20;
-/** A data process that is held up by so many hangs in a row is not unlucky: it examines the disk without asking first. */
-const HANGS_MAX = 3;
 const WRITING_GUEST = JSON.stringify({ workload: "web", fillBytes: 1 << 16, opsPerSecond: 20 });
 const MEANWHILE = [...VM_ACTIONS, ...REPLICATION_ACTIONS, ...BACKUP_ACTIONS].filter(({ verb }) =>
   /^sojourn (migrate|protect|backup|stop|start)$/.test(verb),
@@ -71,18 +69,11 @@ async function whileHanging(operator: Operator, host: string, work: () => Promis
       `create ${name} --hypervisor wasm --memory 8MiB --config ${WRITING_GUEST} --disk root=${path}`,
     );
     await type(`verify ${name}`);
-    for (let hangs = 1; ; hangs++) {
-      // A command that waits for this disk has to reach its limit first.
-      await disk.hang({ secondsMax: (3 * COMMAND_LIMIT.ms) / 1000 });
-      await untilNamed(true);
-      if (!(await site.call(host, "show", { domain: name })).waitsForDisk) break;
-      // A limit of the product (recovery.md): the disk began to hang just when the data process examined it.
-      const heldUp = `the data process of ${host} waits for ${path}`;
-      if (hangs === HANGS_MAX) throw new Fault("hangs", `${heldUp}, ${hangs} times in a row`);
-      operator.note(heldUp);
-      await disk.resume();
-      await untilNamed(false);
-    }
+    // A command that waits for this disk has to reach its limit first.
+    await disk.hang({ secondsMax: (3 * COMMAND_LIMIT.ms) / 1000 });
+    await untilNamed(true);
+    if ((await site.call(host, "show", { domain: name })).waitsForDisk)
+      throw new Fault("hangs", `the data process of ${host} waits for ${path}`);
     await operator.guest.write();
     await work();
     await disk.resume();
