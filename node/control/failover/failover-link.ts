@@ -88,12 +88,13 @@ export type TakeoverPromise = z.infer<typeof TakeoverPromise>;
 /**
  * A host's view of a VM with failover. `isBound`: the host has granted a lease lately, and may not vote for another
  * owner yet. `mayTakeOver`: it will ask for votes when that lease is over. `isLeaseless`: it owns the VM, and would run
- * it without a lease.
+ * it without a lease. `isBlank`: it may have lost its votes, so its answers do not count.
  */
 const Outlook = z.object({
   isBound: z.boolean(),
   mayTakeOver: z.boolean(),
   isLeaseless: z.exactOptional(z.boolean()),
+  isBlank: z.exactOptional(z.boolean()),
 });
 export type Outlook = z.infer<typeof Outlook>;
 

@@ -270,7 +270,9 @@ export class Failover {
       if (domain.isHolder && feed.hasLease(id, 0)) return 0;
       const answering = answers.map(({ host }) => host);
       if (!isMajority(claim.guard, answering)) return outdone;
-      const next = answers.find((answer) => answer.mayTakeOver);
+      // Blank voters elect nobody, and stay blank until a majority of others has answered them.
+      const voting = answers.filter(({ isBlank }) => !isBlank).map(({ host }) => host);
+      const next = isMajority(claim.guard, voting) ? answers.find((answer) => answer.mayTakeOver) : undefined;
       if (next === undefined && !answers.some(({ isBound, host }) => isBound && host !== claim.owner))
         return outdone;
       if (next === undefined && !answering.includes(claim.owner) && nowMs() < waitsUntilMs) {
@@ -498,6 +500,7 @@ export class Failover {
     const copy = isOwn ? undefined : await copies.now(id, state.record.claim);
     return {
       isLeaseless,
+      isBlank: state.record.isBlank,
       isBound: state.record.claim.wish !== "ended" && nowMs() < state.boundUntilMs,
       mayTakeOver:
         copy !== undefined && "generation" in copy && mayTakeOver(state, { copy: copy.generation }),
