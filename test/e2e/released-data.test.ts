@@ -1,7 +1,7 @@
 /**
- * Tests that today's program continues what released versions have made: recovery points, a backup folder,
- * an export and a VM with failover. The hosts are upgraded one after the other, so mixed clusters replicate and vote. Each
- * test continues from the state in which the previous one ended.
+ * Updates a live cluster of the last release host by host, so mixed clusters replicate, migrate and vote. The guest of
+ * `shop` has failover, and runs from the first test to the last. `web` loses its host meanwhile. Each test continues
+ * from the state in which the previous one ended.
  */
 
 import { join } from "node:path";
@@ -21,7 +21,7 @@ import { releasedProgram, whyMissing } from "./released-program.ts";
 
 type Written = { point: string; since?: string; readBytes: number };
 
-describe.skipIf(whyMissing("46c5462d"))("data that 0.6.0 has made", () => {
+describe.skipIf(whyMissing("46c5462d"))("a cluster of 0.6.0 that is updated host by host", () => {
   let released: Build;
   let cluster: Cluster;
   let alpha: ClusterHost;
@@ -29,6 +29,8 @@ describe.skipIf(whyMissing("46c5462d"))("data that 0.6.0 has made", () => {
   let gamma: ClusterHost;
   /** The VM `db` writes only when a test lets it, so that the contents of each recovery point are known. */
   let db: string;
+  let shop: string;
+  let firstUpgradeAtMs: number;
   let guests: WasmHypervisor;
   let first: { backup: Written; hash: string };
 
@@ -54,6 +56,11 @@ describe.skipIf(whyMissing("46c5462d"))("data that 0.6.0 has made", () => {
       "--witness",
       "gamma",
     );
+
+    ({ id: shop } = await createDomain(gamma, "shop", { fillBytes: 1 << 20 }));
+    const failover = "--on beta --every 10s --failover --witness alpha --patience 3";
+    await typeReleased(gamma, "protect", "shop", ...failover.split(" "));
+    await untilShown(gamma, isReady, "shop");
 
     guests = new WasmHypervisor({ runDir: gamma.runDir });
     ({ id: db } = await createDomain(gamma, "db"));
@@ -87,12 +94,16 @@ describe.skipIf(whyMissing("46c5462d"))("data that 0.6.0 has made", () => {
     return sha256(await vbdPath(gamma, "db"));
   }
 
-  function untilWeb(host: ClusterHost, holds: (seen: DomainDetail) => boolean): Promise<DomainDetail> {
+  function untilShown(
+    host: ClusterHost,
+    holds: (seen: DomainDetail) => boolean,
+    domain = "web",
+  ): Promise<DomainDetail> {
     const look = async (): Promise<DomainDetail | undefined> => {
-      const seen = await host.call("show", { domain: "web" }).catch(() => undefined);
+      const seen = await host.call("show", { domain }).catch(() => undefined);
       return seen !== undefined && holds(seen) ? seen : undefined;
     };
-    return until(`web on ${host.name} as ${holds}`, look, { timeoutMs: 90_000 });
+    return until(`${domain} on ${host.name} as ${holds}`, look, { timeoutMs: 90_000 });
   }
 
   const isReady = ({ restart }: DomainDetail): boolean =>
@@ -107,6 +118,19 @@ describe.skipIf(whyMissing("46c5462d"))("data that 0.6.0 has made", () => {
     });
   }
 
+  /** Moves `shop` from gamma to beta and back. Neither move may compare the disks, or end the failover. */
+  async function expectWayBack(): Promise<void> {
+    for (const [from, to] of [
+      [gamma, beta],
+      [beta, gamma],
+    ] as const) {
+      await untilShown(from, isReady, "shop");
+      expect(await from.call("migrate", { domain: "shop", to: to.name })).toMatchObject({ rung: "bitmaps" });
+      await expectUnharmed(to, "shop");
+    }
+    await untilShown(gamma, isReady, "shop");
+  }
+
   async function upgrade(host: ClusterHost): Promise<void> {
     await host.stop();
     host.install("sources");
@@ -115,6 +139,7 @@ describe.skipIf(whyMissing("46c5462d"))("data that 0.6.0 has made", () => {
   }
 
   test("an upgraded host keeps its older points, gets new ones from a released host, and continues a backup folder", async () => {
+    firstUpgradeAtMs = performance.now();
     await upgrade(beta);
     const hash = await writeSome();
     await untilPoint(gamma, "db", "beta");
@@ -136,8 +161,10 @@ describe.skipIf(whyMissing("46c5462d"))("data that 0.6.0 has made", () => {
     expect(sha256(inFolder("backup", "root.raw"))).toBe(hash);
   });
 
+  test("a VM with failover moves to an upgraded host and back by its bitmaps", expectWayBack);
+
   test("the vote of an upgraded host gives a released host its lease", async () => {
-    await untilWeb(alpha, isReady);
+    await untilShown(alpha, isReady);
     await gamma.stop();
     await untilRenewed(alpha, 12_000);
     await gamma.start();
@@ -146,17 +173,17 @@ describe.skipIf(whyMissing("46c5462d"))("data that 0.6.0 has made", () => {
   });
 
   test("an upgraded host takes over from a lost released one, with a released host's vote", async () => {
-    await untilWeb(alpha, isReady);
+    await untilShown(alpha, isReady);
     await alpha.kill9();
     for (const pid of processesOf(alpha.dataDir)) killQuietly(pid);
     await removeFuse(fencingFolder(alpha.dataDir));
-    await untilWeb(beta, ({ hostName, state }) => hostName === "beta" && state === "running");
+    await untilShown(beta, ({ hostName, state }) => hostName === "beta" && state === "running");
     await expectUnharmed(beta, "web");
 
     // The records in alpha's folder still say that it owns the VM.
     await upgrade(alpha);
-    await untilWeb(alpha, ({ hostName }) => hostName === "beta");
-    const { restart } = await untilWeb(beta, isReady);
+    await untilShown(alpha, ({ hostName }) => hostName === "beta");
+    const { restart } = await untilShown(beta, isReady);
     expect(restart?.takesOver).toBe("alpha");
     expect(processesOf(alpha.runDir)).toEqual([]);
   });
@@ -181,18 +208,28 @@ describe.skipIf(whyMissing("46c5462d"))("data that 0.6.0 has made", () => {
     await expectUnharmed(gamma, "web");
   });
 
+  test("the way back is still by bitmaps when only one host is left to upgrade", expectWayBack);
+
   test("a VM with failover runs on while its host is upgraded, and that host's replication goes on", async () => {
-    const { generation } = await untilWeb(gamma, isReady);
+    const { generation } = await untilShown(gamma, isReady);
     const running = processesOf(gamma.runDir);
-    expect(running).toHaveLength(2);
+    expect(running).toHaveLength(3);
     await upgrade(gamma);
     await untilRenewed(gamma, 36_000);
-    expect(await untilWeb(gamma, isReady)).toMatchObject({ generation, state: "running" });
+    expect(await untilShown(gamma, isReady)).toMatchObject({ generation, state: "running" });
     expect(processesOf(gamma.runDir)).toEqual(running);
     await expectUnharmed(gamma, "web");
 
     const hash = await writeSome();
     await untilPoint(gamma, "db", "beta");
     expect(sha256(await vbdPath(beta, "db"))).toBe(hash);
+  });
+
+  test("after the last upgrade the way back is by bitmaps, and the guest has never been restarted", async () => {
+    await expectWayBack();
+    const { problems, certificates } = await gamma.call("custody", { domain: "shop" });
+    expect([problems, certificates.map(({ votedBy }) => votedBy)]).toEqual([[], Array(6).fill(undefined)]);
+    const figures = await new WasmHypervisor({ runDir: gamma.runDir }).inspect(shop);
+    expect(figures.uptimeMs).toBeGreaterThan(performance.now() - firstUpgradeAtMs);
   });
 });
