@@ -37,10 +37,9 @@ prepare() {
   # that all is well: the bundler is one that does not start without.
   packages() { npm ci --no-audit --no-fund && npx --no-install rolldown --version >/dev/null; }
   packages || packages || packages
-  # Hosts of the released versions are part of the tests; a shallow clone lacks their sources.
-  for released in $(grep -oE '\b[0-9a-f]{40}\b' test/e2e/released-program.ts); do
-    git cat-file -e "$released^{commit}" 2>/dev/null || git fetch -q --depth=1 origin "$released" || true
-  done
+  # Hosts of the last release are part of the tests; a shallow clone lacks its sources.
+  released=$(grep -oE '\b[0-9a-f]{40}\b' test/e2e/released-program.ts)
+  git cat-file -e "$released^{commit}" 2>/dev/null || git fetch -q --depth=1 origin "$released" || true
 }
 
 # `step COMMAND…` runs a command, and notes its time for the summary.

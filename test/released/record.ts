@@ -1,5 +1,5 @@
 /**
- * `npx node test/released/record.ts VERSION` writes down the interface of a version when it is released: see `interface-lines.ts`. It
+ * `npx node test/released/record.ts COMMIT` writes down the interface of a version when it is released: see `interface-lines.ts`. It
  * asks that version's own sources and its own daemons.
  */
 
@@ -7,10 +7,10 @@ import { writeFileSync } from "node:fs";
 import { join } from "node:path";
 import { Cluster } from "../../testnet/harness/cluster.ts";
 import { createDomain } from "../e2e/hosts.ts";
-import { type ReleasedVersion, releasedProgram, releasedSources } from "../e2e/released-program.ts";
+import { releasedProgram, releasedSources } from "../e2e/released-program.ts";
 import { interfaceLines, metricLines } from "./interface-lines.ts";
 
-const version = process.argv[2] as ReleasedVersion;
+const version = process.argv[2]!;
 const build = await releasedProgram(version);
 const config = { http: { listen: "127.0.0.1:0" } };
 const cluster = await Cluster.start({ names: ["alpha", "beta"], build, config });

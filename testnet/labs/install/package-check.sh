@@ -11,7 +11,7 @@ set -euo pipefail
 cd "$(dirname "$0")/../../.."
 export PATH="$PWD/node_modules/.bin:$PATH"
 # The last release.
-RELEASED=$(grep -oE '\b[0-9a-f]{40}\b' test/e2e/released-program.ts | tail -n 1)
+RELEASED=$(grep -oE '\b[0-9a-f]{40}\b' test/e2e/released-program.ts)
 
 if [ "${1-}" = inside ]; then
   base=$2
