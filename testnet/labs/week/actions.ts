@@ -6,6 +6,7 @@ import { BYSTANDER_ACTIONS } from "./actions/bystanders.ts";
 import { CHECK_ACTIONS, SCHEDULED_CHECK_ACTIONS } from "./actions/checks.ts";
 import { DAMAGE_ACTIONS } from "./actions/damage.ts";
 import { FAILOVER_ACTIONS } from "./actions/failover.ts";
+import { FIRE_ACTIONS } from "./actions/fires.ts";
 import { HANGING_ACTIONS } from "./actions/hanging.ts";
 import { HOST_ACTIONS } from "./actions/hosts.ts";
 import { LOSS_ACTIONS } from "./actions/losses.ts";
@@ -32,4 +33,5 @@ export const ACTIONS: readonly Action[] = [
   ...MISHAP_ACTIONS,
   ...MAINTENANCE_ACTIONS,
   ...HANGING_ACTIONS,
+  ...FIRE_ACTIONS,
 ];

@@ -5,6 +5,7 @@ import type { DomainDetail } from "../../../node/contract/api.ts";
 import type { Contents } from "./contents.ts";
 import { eventually, Fault } from "./fault.ts";
 import type { State } from "./history.ts";
+import { kindOf, type Listed } from "./listed-states.ts";
 import type { Operator } from "./operator.ts";
 import { readBackup, readImages, type SavedFiles } from "./saved-files.ts";
 import { command, optionOf, type Step } from "./steps.ts";
@@ -54,19 +55,38 @@ export async function readNewestPoint(
   }
 }
 
-/** Each recovery point that the host lists equals the disks at its time. */
-export async function readAllPoints(operator: Operator, host: string): Promise<void> {
-  const { history } = operator.model;
-  const listed = async (): Promise<string[]> => (await operator.keptOn(host)).map(({ name }) => name);
-  const before = await listed();
-  for (const name of before) {
+/** Each recovery point that the host lists equals the disks at its time. `isWanted` selects some of them. */
+export async function readAllPoints(
+  operator: Operator,
+  host: string,
+  isWanted: (point: Listed, index: number) => boolean = () => true,
+): Promise<void> {
+  const { history, readStates } = operator.model;
+  const before = await operator.keptOn(host);
+  for (const point of before.filter(isWanted)) {
+    const { name } = point;
     const read = await readPoint(operator, host, name).catch(async (error: unknown) => {
-      const now = await listed();
-      const isReplaced = !now.includes(name) && now.some((each) => !before.includes(each));
+      const now = (await operator.keptOn(host)).map((each) => each.name);
+      const isReplaced = !now.includes(name) && now.some((each) => !before.some((old) => old.name === each));
       if (!isReplaced) throw error;
     });
     if (read) history.expect(`point ${name} on ${host}`, read.contents, history.at(read.at));
+    if (point !== before[0] || kindOf(point) === "set aside") readStates.add(keyOf(host, point));
   }
+}
+
+/** Reads each point once when a newer one has overwritten its blocks, and once more when it was set aside. */
+export function readOlderPoints(operator: Operator, host: string): Promise<void> {
+  const { readStates } = operator.model;
+  return readAllPoints(
+    operator,
+    host,
+    (point, index) => (index > 0 || kindOf(point) === "set aside") && !readStates.has(keyOf(host, point)),
+  );
+}
+
+function keyOf(host: string, point: Listed): string {
+  return `${host} ${point.at} ${kindOf(point)}`;
 }
 
 /**
@@ -115,6 +135,7 @@ export async function adoptSettings(operator: Operator): Promise<void> {
   // Only `list` has the size that the guest sees of a qcow2 image.
   const rows = await operator.site.call(vm.owner, "list", {});
   const { vbds } = rows.find(({ id }) => id === operator.domain)!;
+  operator.model.listed.arrivedAt(vm.owner);
   vm.name = name;
   vm.memoryBytes = memoryBytes;
   vm.disks = new Map(vbds.map((vbd) => [vbd.name, vbd.guestBytes ?? vbd.sizeBytes]));

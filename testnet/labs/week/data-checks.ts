@@ -4,7 +4,7 @@ import { readdirSync } from "node:fs";
 import { join } from "node:path";
 import { messageOf } from "../../../protocol/errors.ts";
 import { differenceOf, isSame } from "./contents.ts";
-import { filesOf, readAllPoints, readNewestPoint, readPoint } from "./copies.ts";
+import { filesOf, readAllPoints, readNewestPoint, readOlderPoints, readPoint } from "./copies.ts";
 import { eventually, Fault } from "./fault.ts";
 import { checkBases, checkLayersIn } from "./layers.ts";
 import { HOSTS, type Rescued, type Saved } from "./model.ts";
@@ -34,15 +34,19 @@ export async function checkData(operator: Operator, reports: Reports): Promise<v
     if (!model.down.has(rescued.host)) await eventually(() => checkRescued(operator, rescued), 5000);
 }
 
-/** After a failed command, each recovery point that a host lists can be read, and is right. */
-export async function checkListedPoints(operator: Operator): Promise<void> {
+/** The older recovery points can be read, and are right. After a failed command, all points are read again. */
+export async function checkListedPoints(
+  operator: Operator,
+  { hasFailed }: { hasFailed: boolean },
+): Promise<void> {
   const { model } = operator;
   // A host rightly refuses to read a point with a damaged block.
   if (model.isInDoubt || model.spoilt?.struckCopy !== undefined) return;
   const keepers = model.up.filter((host) => model.isWell(host) && !model.tampered.has(host));
   // A newer point may replace one while it is read.
-  for (const host of keepers) await eventually(() => readAllPoints(operator, host), 5000);
-  if (!model.hasOwner || model.wasFolderRestored) return;
+  const read = hasFailed ? readAllPoints : readOlderPoints;
+  for (const host of keepers) await eventually(() => read(operator, host), 5000);
+  if (!hasFailed || !model.hasOwner || model.wasFolderRestored) return;
   await eventually(async () => {
     for (const { hostName, point } of await operator.points(model.vm.owner)) {
       if (point === undefined || !keepers.includes(hostName)) continue;

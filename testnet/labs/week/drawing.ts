@@ -4,6 +4,7 @@ import type { Action } from "./action.ts";
 import { BYSTANDER_ACTIONS } from "./actions/bystanders.ts";
 import { CHECK_ACTIONS } from "./actions/checks.ts";
 import { DAMAGE_ACTIONS } from "./actions/damage.ts";
+import { drawFire } from "./actions/fires.ts";
 import { HANGING_ACTIONS } from "./actions/hanging.ts";
 import { MAINTENANCE_ACTIONS } from "./actions/maintenance.ts";
 import { MISHAP_ACTIONS } from "./actions/mishaps.ts";
@@ -57,7 +58,7 @@ export function* drawWeek(drawing: Drawing, present: Present): Generator<Step> {
   if (kind !== "none") {
     yield* repairs(model);
     if (model.isInDoubt || model.tampered.size > 0) yield follow(model, dice);
-    yield* badDay(kind, model, dice);
+    yield* badDay(kind, present, dice);
     yield* wayOut(model, dice);
   }
   yield* ordinaryDays(drawing, present, [before, length]);
@@ -122,12 +123,19 @@ function* repairs(model: Model): Generator<Step> {
     yield step(host, "boot");
 }
 
-function* badDay(kind: (typeof BAD_DAYS)[number], model: Model, dice: Dice): Generator<Step> {
+function* badDay(
+  kind: (typeof BAD_DAYS)[number],
+  { model, isPossible }: Present,
+  dice: Dice,
+): Generator<Step> {
   // A VM without any copy has no way out to look for.
   if (newestBackup(model) === undefined)
     yield command(OWNER, `backup ${model.vm.name} --to ${BACKUP_DISK}/nightly`);
   const one = dice.pick(HOSTS);
   const other = dice.pick(HOSTS.filter((host) => host !== one));
+  const isOneLost = kind === "owner lost" || kind === "one lost";
+  const fire = isOneLost && model.isWhole && dice.chance(0.6) ? drawFire(model, dice) : undefined;
+  if (fire !== undefined && isPossible(fire)) return yield fire;
   if (kind === "owner lost") yield step(OWNER, "lose everything");
   if (kind === "one lost") yield step(one, "lose everything");
   if (kind === "two down") yield step(one, `lose power with ${other}`);

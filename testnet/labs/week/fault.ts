@@ -17,6 +17,7 @@ export const FAULT_KINDS = [
   "bystander-harmed",
   "damage-spread",
   "point-lost",
+  "state-deleted",
   "layer-changed",
   "layer-lost",
   "guest-error",

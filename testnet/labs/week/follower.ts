@@ -69,12 +69,21 @@ export async function followRemedies(desk: Desk): Promise<void> {
   await follower.carryOut(command(host, `backup ${desk.name} --to ${desk.backupFolder}`));
 }
 
+/** For a VM whose migration has lost a host: the way out may have to end that migration, or revoke the host. */
+export async function followUntilRunning(desk: Omit<Desk, "isReplicated">): Promise<void> {
+  await new Follower(desk).reach({
+    lack: "does not run with all its blocks",
+    isReached: async () => (await desk.runsOn()) !== undefined,
+    verbs: ["start", "recover", "restore", "cancel", "revoke", "destroy"],
+  });
+}
+
 class Follower {
-  readonly #desk: Desk;
+  readonly #desk: Omit<Desk, "isReplicated">;
   /** The commands and their output since the last look at the hosts began. */
   #screen: string[] = [];
 
-  constructor(desk: Desk) {
+  constructor(desk: Omit<Desk, "isReplicated">) {
     this.#desk = desk;
   }
 

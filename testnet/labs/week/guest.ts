@@ -3,6 +3,7 @@
 import { DomainFolder } from "../../../node/hypervisors/domain-folder.ts";
 import { BLOCK_SIZE_BYTES } from "../../../protocol/units.ts";
 import { pause, within } from "../../harness/waiting.ts";
+import { type Contents, isSame } from "./contents.ts";
 import type { Dice } from "./dice.ts";
 import { type Model, ROOT_DISK } from "./model.ts";
 import { RESTING } from "./read-log.ts";
@@ -19,12 +20,16 @@ export const IDLE_GUEST: string = JSON.stringify({
 
 const WRITE_TIMEOUT_MS = 30_000;
 const BUSY_PAUSE_MS = 40;
+/** A frozen VM answers no write. */
+const LAST_ANSWER_MS = 2000;
 
 export type GuestParts = { site: Site; model: Model; dice: Dice };
 
 export class Guest {
   readonly #deps: GuestParts;
   #stamp = 0;
+  /** The disks with the write that has no answer yet, and the time of its request. */
+  #unanswered: { contents: Contents; sinceMs: number } | undefined;
 
   constructor(deps: GuestParts) {
     this.#deps = deps;
@@ -43,6 +48,35 @@ export class Guest {
     });
     const [result] = await Promise.all([work.finally(() => (isOver = true)), writing]);
     return result;
+  }
+
+  /**
+   * Writes again and again while `work` runs, or until the guest has left its host: each write that was answered has to
+   * survive. Call `settle` afterwards. A guest on QEMU does not write, because it would take its last order along.
+   */
+  async writeUntilGone<T>(work: Promise<T>): Promise<T> {
+    if (this.#deps.model.bases !== undefined) return work;
+    const { promise: givenUp, resolve: giveUp } = Promise.withResolvers<void>();
+    let isOver = false;
+    const writing = this.#connected(async (round) => {
+      while (!isOver) await Promise.race([Promise.all([round(), pause(BUSY_PAUSE_MS)]), givenUp]);
+    }).catch(() => undefined);
+    try {
+      return await work;
+    } finally {
+      isOver = true;
+      await Promise.race([writing, pause(LAST_ANSWER_MS)]);
+      giveUp();
+      await writing;
+    }
+  }
+
+  /** A write without an answer may have happened or not. `files`: the VM's disks. */
+  settle(files: Contents): void {
+    const last = this.#unanswered;
+    this.#unanswered = undefined;
+    if (last !== undefined && isSame(files, last.contents))
+      this.#deps.model.history.wrote(last.contents, last.sinceMs);
   }
 
   /** Writes nothing while the VM is off or paused, or its host's disk is full: its writes would wait there. */
@@ -88,8 +122,10 @@ export class Guest {
     const run = stamps.subarray(first, first + count);
     const isZeroing = dice.chance(0.15) && run.some((stamp) => stamp !== 0);
     for (const block of run.keys()) run[block] = isZeroing ? 0 : ++this.#stamp;
-    const sinceMs = Date.now();
+    const write = { contents: new Map([...contents, [disk, stamps]]), sinceMs: Date.now() };
+    this.#unanswered = write;
     await writer.write(disk, first, run);
-    model.history.wrote(new Map([...contents, [disk, stamps]]), sinceMs);
+    this.#unanswered = undefined;
+    model.history.wrote(write.contents, write.sinceMs);
   }
 }

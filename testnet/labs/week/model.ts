@@ -4,6 +4,7 @@ import { Bystanders } from "./bystanders.ts";
 import { Choices } from "./choices.ts";
 import { History, type State } from "./history.ts";
 import type { Chain } from "./layers.ts";
+import { ListedStates } from "./listed-states.ts";
 import { Placement } from "./placement.ts";
 
 export const HOSTS: readonly string[] = ["alpha", "beta", "gamma"];
@@ -73,6 +74,9 @@ export type SpoiltBlock = {
 
 export class Model {
   readonly history: History;
+  readonly listed: ListedStates;
+  /** The older, set-aside and last states that were read and found right, each with its host and kind. */
+  readonly readStates: Set<string> = new Set();
   readonly choices = new Choices();
   readonly placement = new Placement();
   /** Each host to which the VM has moved, in this order. */
@@ -129,6 +133,7 @@ export class Model {
   constructor(vm: Vm, chain?: Chain) {
     this.vm = vm;
     this.history = new History(chain && new Map([[ROOT_DISK, chain.stamps]]));
+    this.listed = new ListedStates(this.history);
     this.bases = chain?.bases;
   }
 
@@ -226,6 +231,11 @@ export class Model {
     if (host === HOSTS[0]) this.bases &&= new Map();
   }
 
+  wasRevoked(host: string): void {
+    this.revoked.add(host);
+    this.choices.revoked(host);
+  }
+
   /** Notes that a new machine has the name of a lost host. */
   installed(host: string): void {
     this.choices.revoked(host);
@@ -237,6 +247,7 @@ export class Model {
   deletedCopy(host: string): void {
     this.tampered.delete(host);
     this.leftOn.delete(host);
+    this.listed.giveUp(host);
     this.giveUp(host);
   }
 
@@ -253,6 +264,7 @@ export class Model {
     this.leftOn.delete(host);
     vm.owner = host;
     this.arrivals.push(host);
+    this.listed.arrivedAt(host);
     vm.isDrained = false;
     vm.stay++;
     this.tampered.delete(host);

@@ -62,6 +62,8 @@ export class Operator {
     this.note(`${lineOf(step)}\n${text.trimEnd()}\n[exit code ${code}]`);
     this.outputs.push({ step, output });
     this.commands.push({ ...step, hasFailed: code !== 0 });
+    if (code === 0 && [this.model.vm.name, this.domain].includes(step.words[2]!))
+      this.model.listed.typed(step);
     this.read(step.host, text, code === 0 ? undefined : step.words);
     if (/\(INTERNAL\)/.test(text) || code < 0) this.expect(false, "broken", `${lineOf(step)}: ${text}`);
     const meetsCopy = this.model.meetsLargerCopy(text) || this.model.meetsUnprovedCopy(text);

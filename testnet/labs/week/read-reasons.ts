@@ -28,7 +28,7 @@ const TABLE: readonly Row[] = [
   { step: /^lose .* with /, reason: "a loss of power", concerns: "all" },
   { step: /^lose /, reason: "a loss of power", concerns: "its host" },
   { step: / with crash$/, reason: "a killed guest", concerns: "all" },
-  { step: /^break /, reason: "a transfer that broke off", concerns: "all" },
+  { step: /^(break|burn) /, reason: "a transfer that broke off", concerns: "all" },
   { step: /^(tamper|reuse) /, reason: "another program's write", concerns: "its host" },
   { step: /^(rot|spoil) /, reason: "another program's write", concerns: "all" },
   { step: /^sojourn (resize |set .* --disk )/, reason: "a resize, or other disks", concerns: "all" },

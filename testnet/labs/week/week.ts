@@ -12,11 +12,12 @@ import { eventually, Fault, type FaultKind } from "./fault.ts";
 import { isReading } from "./follower.ts";
 import { IDLE_GUEST } from "./guest.ts";
 import { makeChain } from "./layers.ts";
+import { checkListedStates } from "./listed-states.ts";
 import { HOSTS, Model, NAMES, ROOT_DISK, type Vm } from "./model.ts";
 import { Operator } from "./operator.ts";
 import { ReadChecks, type ReadCounts } from "./read-checks.ts";
 import type { Remedy } from "./remedies.ts";
-import { checkReports } from "./report-checks.ts";
+import { checkReports, type Reports } from "./report-checks.ts";
 import { BACKUP_DISK, IMAGES, type Site } from "./site.ts";
 import { checkSoundCopies } from "./sound-copies.ts";
 import { FOLLOW, lineOf, OWNER, REMEDY, type Step, verbOf } from "./steps.ts";
@@ -155,10 +156,20 @@ export class Week {
     await checkData(operator, reports);
     const commands = [done, ...(done.followed ?? [])].map((each) => each.typed);
     await checkSoundCopies(operator, { typed: commands, printed: output });
-    if (hasFailed) await checkListedPoints(operator);
+    await this.#checkStates(typed, reports);
+    await checkListedPoints(operator, { hasFailed });
     this.#reads.check(typed, reports);
     operator.remedies = printed;
     await this.#readRemedies();
+  }
+
+  async #checkStates(typed: Step, reports: Reports): Promise<void> {
+    const { listed, tampered, isInDoubt, hasOwner, vm } = this.#operator.model;
+    // Damage and another program's writes are no deletions of Sojourn's. Their remedies may move the VM to any host.
+    for (const host of verbOf(typed) === "rot" ? HOSTS : tampered) listed.giveUp(host);
+    if (isInDoubt) return;
+    await checkListedStates(this.#operator, (hasOwner && reports.get(vm.owner)!.detail.protection) || []);
+    for (const host of tampered) listed.giveUp(host);
   }
 
   /** Runs the step's action. Returns what the step has printed, if it is a command. */

@@ -191,6 +191,7 @@ const restoreFolder: Action = {
     await site.cutPower(host);
     site.restoreFolder(host);
     model.wasFolderRestored = true;
+    model.listed.giveUp(host);
     model.giveUp(host);
     if (saved.left === undefined) model.leftOn.delete(host);
     else model.leftOn.set(host, saved.left);

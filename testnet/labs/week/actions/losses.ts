@@ -11,8 +11,7 @@ import { restoreLost } from "./restore.ts";
 
 async function revokeHost(operator: Operator, step: Step): Promise<void> {
   if (!(await operator.succeeds(step, { mustWork: step.words.includes("--force") }))) return;
-  operator.model.revoked.add(step.words[2]!);
-  operator.model.choices.revoked(step.words[2]!);
+  operator.model.wasRevoked(step.words[2]!);
   await untilMembersAgree(operator);
 }
 

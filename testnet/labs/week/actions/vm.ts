@@ -1,11 +1,12 @@
 /** The operator starts, stops, moves and changes the VM. */
 
 import { parseSize } from "../../../../node/system/sizes.ts";
+import { pause } from "../../../harness/waiting.ts";
 import { type Action, isUsuallyPossible, NEVER_DRAWN } from "../action.ts";
-import { receivers, untilPoint } from "../copies.ts";
+import { filesOn, receivers, untilPoint } from "../copies.ts";
 import { HOSTS, type Model, NAMES } from "../model.ts";
 import type { Operator } from "../operator.ts";
-import { command, OWNER, optionOf, type Step } from "../steps.ts";
+import { command, OWNER, optionOf, type Step, step } from "../steps.ts";
 
 const DISKS_MAX = 3;
 const GROWTH_BYTES = 256 << 10;
@@ -53,6 +54,31 @@ function ending(verb: string, weight: number): Action {
   };
 }
 
+/** `overtake a stop after 20 ms`: a script types `start` while `stop` is still at work. Either of them may win. */
+const overtake: Action = {
+  verb: "overtake",
+  weight: (model) => (model.isRunning ? 2 : 0),
+  draw: (_, dice) => step(OWNER, `overtake a stop after ${dice.pick([0, 10, 20, 50, 100])} ms`),
+  isPossible: (model, { host }) => model.isRunning && model.isWellOwner(host),
+  async run(operator, given) {
+    const { model, site } = operator;
+    const { host } = given;
+    const type = (verb: string): Promise<boolean> =>
+      operator.succeeds(command(host, `${verb} ${model.vm.name}`));
+    const [isStopped, isStarted] = await Promise.all([
+      type("stop"),
+      pause(Number(optionOf(given, "after"))).then(() => type("start")),
+    ]);
+    const runs = site.hostsWithGuest().includes(host);
+    const message = `the guest ${runs ? "runs, and start" : "is off, and stop"} has failed`;
+    operator.expect(runs ? isStarted || !isStopped : isStopped, "not-done", message);
+    model.vm.state = runs ? "running" : "shutoff";
+    // A refusal has named the state of a moment ago.
+    operator.remedies = [];
+    await operator.guest.write();
+  },
+};
+
 /** No seed draws this. A list may name it, and `follow remedies` may type it. */
 async function deleteCopy(operator: Operator, step: Step): Promise<void> {
   const { model } = operator;
@@ -76,8 +102,11 @@ const migrate: Action = {
     const named = optionOf(step, "--to") ?? step.words[3]!;
     const mustWork =
       model.isWellOwner(step.host) && model.isWell(named) && named !== step.host && placement.allows(named);
-    if (!(await operator.succeeds(step, { mustWork }))) return;
-    const to = named === "--auto" ? (await operator.show(step.host)).hostName : named;
+    const hasMoved = await operator.guest.writeUntilGone(operator.succeeds(step, { mustWork }));
+    const to = hasMoved && named === "--auto" ? (await operator.show(step.host)).hostName : named;
+    if (model.hasOwner)
+      operator.guest.settle((await filesOn(operator, hasMoved ? to : model.vm.owner)) ?? new Map());
+    if (!hasMoved) return;
     placement.checkMove(to);
     if (step.words.includes("--drop-points")) model.giveUp(to);
     model.movedTo(to);
@@ -137,6 +166,7 @@ export const VM_ACTIONS: readonly Action[] = [
   start,
   ending("stop", 6),
   ending("destroy", 1),
+  overtake,
   migrate,
   resize,
   set,

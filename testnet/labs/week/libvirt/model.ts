@@ -4,6 +4,7 @@ import { randomUUID } from "node:crypto";
 import { Choices } from "../choices.ts";
 import type { Contents } from "../contents.ts";
 import { History, type State } from "../history.ts";
+import { ListedStates } from "../listed-states.ts";
 import { HOSTS } from "../model.ts";
 import { Placement } from "../placement.ts";
 
@@ -21,6 +22,7 @@ export type Job = { type: "copy"; disk: string } | { type: "backup"; state: Stat
 
 export class Model {
   readonly history: History = new History();
+  readonly listed: ListedStates = new ListedStates(this.history);
   /** The VM's UUID in libvirt. */
   uuid: string = randomUUID();
   /** The VM's id in Sojourn; undefined until it is installed. */
@@ -106,6 +108,7 @@ export class Model {
     const nextOf = this.choices.moved(this.replicas, { from: this.owner, to: host });
     this.replicas = new Set([...this.replicas].map(nextOf));
     this.owner = host;
+    this.listed.arrivedAt(host);
     this.checkpoint = undefined;
   }
 }

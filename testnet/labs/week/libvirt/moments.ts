@@ -3,11 +3,11 @@
  * point or a waiting script holds the work until the step is over. The work may then fail, but must not give a wrong result.
  */
 
-import { existsSync, mkdirSync, readFileSync, statSync, writeFileSync } from "node:fs";
+import { existsSync, mkdirSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
-import type { FaultPoint } from "../../../../node/errors/fault-points.ts";
 import { eventually, Fault } from "../fault.ts";
 import { readImages } from "../saved-files.ts";
+import { stallAt } from "../stalls.ts";
 import { command, type Step } from "../steps.ts";
 import { checkExport } from "./actions/backups.ts";
 import { POINT_WITHIN_MS } from "./checks.ts";
@@ -22,27 +22,10 @@ export type Moment = {
   hold(operator: Operator): Promise<() => Promise<void>>;
 };
 
-const STALL_MS = 120_000;
-
 /** Splits "… during point" into the step and the moment's name. */
 export function splitMoment({ host, words }: Step): { step: Step; moment: string | undefined } {
   if (words.at(-2) !== DURING) return { step: { host, words }, moment: undefined };
   return { step: { host, words: words.slice(0, -2) }, moment: words.at(-1) };
-}
-
-/** Makes the daemon of the VM's host wait when it next reaches the fault point. */
-async function stallAt(
-  { site, model }: Operator,
-  point: FaultPoint,
-): Promise<{ isReached(): boolean; release(): Promise<unknown> }> {
-  const { owner } = model;
-  const { logPath } = site.cluster.host(owner);
-  const logStart = statSync(logPath).size;
-  await site.call(owner, "arm-fault", { point, action: `stall:${STALL_MS}` });
-  return {
-    isReached: () => readFileSync(logPath).includes("fault point fires", logStart),
-    release: async () => model.down === owner || site.call(owner, "arm-fault", { point, action: "release" }),
-  };
 }
 
 /** Waits until the command is held, or has ended. */
@@ -60,7 +43,7 @@ const point: Moment = {
   async hold(operator) {
     const { model, guest } = operator;
     const { owner } = model;
-    const { isReached, release } = await stallAt(operator, "source-point-sending");
+    const { isReached, release } = await stallAt(operator.site, model.owner, "source-point-sending");
     // A point without blocks does not reach the fault point.
     await guest.write();
     await eventually(async () => {
@@ -113,7 +96,7 @@ const exporting: Moment = {
   async hold(operator) {
     const { model } = operator;
     const [file, before] = [`export${model.nextNumber()}`, model.history.present];
-    const { isReached, release } = await stallAt(operator, "source-point-exporting");
+    const { isReached, release } = await stallAt(operator.site, model.owner, "source-point-exporting");
     const typed = operator.type(command(model.owner, `export ${NAME} ${file}`));
     await untilHeld(typed, isReached);
     return async () => {
@@ -128,7 +111,7 @@ const migration: Moment = {
   async hold(operator) {
     const { model, guest } = operator;
     const to = model.others[0]!;
-    const { isReached, release } = await stallAt(operator, "source-memory-copy");
+    const { isReached, release } = await stallAt(operator.site, model.owner, "source-memory-copy");
     await guest.write();
     const typed = operator.type(command(model.owner, `migrate ${NAME} ${to}`));
     await untilHeld(typed, isReached);

@@ -45,6 +45,7 @@ export class Operator {
     const failure = `"${lineOf(step)}" exits with ${code}: ${text.trim()}`;
     this.expect(code >= 0 && !text.includes("(INTERNAL)"), "broken", failure);
     this.expect(code === 0 || !mustWork, "refused", failure);
+    if (code === 0) this.model.listed.typed(step);
     return output;
   }
 
@@ -67,11 +68,20 @@ export class Operator {
 
   /** Returns the newest recovery point that this host says it has. */
   async pointOn(host: string): Promise<Protection["point"]> {
+    return (await this.#replicaOn(host))?.point;
+  }
+
+  /** Returns all recovery points that this host keeps, also those that it has set aside. */
+  async keptOn(host: string): Promise<NonNullable<Protection["kept"]>> {
+    return (await this.#replicaOn(host))?.kept ?? [];
+  }
+
+  async #replicaOn(host: string): Promise<Protection | undefined> {
     const rows = await this.site.call(host, "points", { domain: NAME }).catch((error: { code?: string }) => {
       if (error.code === "DOMAIN_ELSEWHERE" || error.code === "DOMAIN_OUTDATED") return [];
       throw error;
     });
-    return rows.find(({ hostName }) => hostName === host)?.point;
+    return rows.find(({ hostName }) => hostName === host);
   }
 }
 

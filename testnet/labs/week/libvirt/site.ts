@@ -34,6 +34,10 @@ export const GUEST_LOG = `/var/log/libvirt/qemu/${NAME}.log`;
 const TIMEOUT_MS = 60_000;
 const CONFIG = { http: { listen: "none" }, membership: { placementExchangeMs: 2000 } };
 const ENV = { ...environmentOf("sources"), PATH: "/usr/sbin:/usr/bin", LC_ALL: "C.UTF-8", HOME: "/root" };
+const FLUSH_PROBE = {
+  NODE_OPTIONS: `--import=${new URL("flush-probe.ts", import.meta.url)}`,
+  WEEK_GUEST_PID_FILE: `/run/libvirt/qemu/${NAME}.pid`,
+};
 /** Every host sees this machine's /dev. */
 const MEMORY = "/dev/shm";
 
@@ -77,7 +81,7 @@ export class Site {
       within: MEMORY,
       build: { executable },
       config: CONFIG,
-      env: { ...ENV, SOJOURN_LOG: process.env.SOJOURN_LOG ?? "info" },
+      env: { ...ENV, ...FLUSH_PROBE, SOJOURN_LOG: process.env.SOJOURN_LOG ?? "info" },
       place: (name) => hosts.place(name),
     });
     const site = new Site(hosts, cluster, executable);

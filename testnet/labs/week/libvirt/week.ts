@@ -5,11 +5,13 @@ import type { Output } from "../../../harness/terminal.ts";
 import { pause } from "../../../harness/waiting.ts";
 import { Dice } from "../dice.ts";
 import { Fault } from "../fault.ts";
+import { checkListedStates } from "../listed-states.ts";
 import { HOSTS } from "../model.ts";
 import { FOLLOW, lineOf, OWNER, type Step, step, verbOf } from "../steps.ts";
 import type { Done, Outcome, Plan } from "../week.ts";
 import { BACKUP_ACTIONS } from "./actions/backups.ts";
 import { DISK_ACTIONS } from "./actions/disks.ts";
+import { EARLY_START_ACTIONS } from "./actions/early-start.ts";
 import { HOST_ACTIONS } from "./actions/hosts.ts";
 import { MAINTENANCE_ACTIONS, suitsPause } from "./actions/maintenance.ts";
 import { OTHER_BACKUP_ACTIONS } from "./actions/other-backups.ts";
@@ -27,6 +29,7 @@ const ACTIONS: readonly Action[] = [
   ...DISK_ACTIONS,
   ...OTHER_BACKUP_ACTIONS,
   ...MAINTENANCE_ACTIONS,
+  ...EARLY_START_ACTIONS,
 ];
 
 /** The last steps of a drawn week. The reboot shows whether libvirt's definition has the guest's writes. */
@@ -104,6 +107,7 @@ async function take(operator: Operator, typed: Step): Promise<Output | undefined
   await checkPlace(operator);
   await checkVm(operator);
   await checkPoints(operator);
+  await checkListedStates(operator, (model.hasOwner && (await operator.show(model.owner)).protection) || []);
   return output;
 }
 
