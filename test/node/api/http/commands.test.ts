@@ -1,5 +1,5 @@
 import { describe, expect, onTestFinished, test, vi } from "vitest";
-import type { Api, ApiCall } from "../../../../node/contract/api.ts";
+import type { Api, ApiCall, PlannedMove } from "../../../../node/contract/api.ts";
 import { NodeError } from "../../../../node/errors/errors.ts";
 import { domainDetail, domainRow, hopReport, hostRows, progress, readyRestart } from "../samples.ts";
 import { type Ask, startTestHttp, type TestHttp } from "./test-http.ts";
@@ -260,23 +260,21 @@ describe("when a drain is requested over HTTP", () => {
     expect(stopped).toEqual([{ domain: "id-far", generation: 7, anywhere: true, drain: true }]);
   });
 
-  test("a drain with `nearest` moves each domain to the host that lacks least of it, or to the next best", async () => {
+  test("a drain with `nearest` moves each domain to the host in the plan, or to the next best", async () => {
     const rows = ["web", "db", "mail"].map((name) => ({ ...domainRow, id: `id-${name}`, name }));
-    const row = (hostName: string, bytes: number) => ({
-      host: `id-${hostName}`,
-      hostName,
-      reachable: true,
-      vbds: [],
-      bytes,
-    });
+    const best: Record<string, string[]> = { web: ["epsilon", "beta"], db: ["beta"], mail: ["gamma"] };
     const asked: string[] = [];
     await using http = await startTestHttp({
       members: () => hostRows,
       list: () => rows,
-      plan: ({ domain }) =>
-        domain === "id-web"
-          ? [row("beta", 900), row("epsilon", 5), { ...row("delta", 1), refusal: "too small" }]
-          : [row("beta", 7), row("gamma", 7)],
+      hosts: () => [],
+      "drain-plan": ({ domains = [], without = [] }) => ({
+        domains: domains.map((domain) => {
+          const name = domain.slice("id-".length);
+          const hostName = best[name]!.find((each) => !without.includes(`id-${each}`))!;
+          return { domain, name, bytes: 0, to: { host: `id-${hostName}`, hostName } } as PlannedMove;
+        }),
+      }),
       migrate: ({ domain, to }) => {
         asked.push(`${domain} ${to}`);
         if (`${domain} ${to}` === "id-web id-epsilon")
@@ -293,13 +291,10 @@ describe("when a drain is requested over HTTP", () => {
       hostName: "alpha",
       domains: [
         { name: "web", outcome: "moved", to: "beta" },
-        { name: "db", outcome: "moved" },
-        { name: "mail", outcome: "moved" },
+        { name: "db", outcome: "moved", to: "beta" },
+        { name: "mail", outcome: "moved", to: "gamma" },
       ],
     });
-    // For both of these domains, beta and gamma would need equally much data. So each host must get one of them.
-    const others = (json as { domains: { to: string }[] }).domains.slice(1).map(({ to }) => to);
-    expect(others.sort()).toEqual(["beta", "gamma"]);
     expect((await http.ask("/api/v1/drains")).json).toMatchObject({ items: [json] });
     for (const request of [
       { nearest: true, to: "beta" },
