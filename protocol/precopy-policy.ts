@@ -31,6 +31,8 @@ export type IterationStatistics = {
   readonly sentBlocks: number;
   /** Blocks that still have to be sent. Another iteration would send them. */
   readonly remainingBlocks: number;
+  /** How long the link takes for them. */
+  readonly leftMs: number;
   /** Blocks sent since the migration began, and the size of all its disks. */
   readonly totalSentBlocks: number;
   readonly diskBlocks: number;
@@ -51,7 +53,7 @@ export type PrecopyLimits = {
    */
   readonly sentInVainMax: number;
   /**
-   * The rest of the disk is left for post-copy (see `sentInVainMax`) only if it can be sent within this many seconds.
+   * A guest that outruns the copying ends pre-copy early only if the rest can be sent within this many seconds.
    * Otherwise the guest would depend on the source for long after the handover, and lose its data if the source fails.
    */
   readonly leftSecondsMax: number;
@@ -90,7 +92,7 @@ export function isOutrun(
 export type StopReason =
   /** So few blocks are left that another round would gain nothing. */
   | "little-remains"
-  /** The VM writes at least as fast as we send, so another iteration would leave as much. */
+  /** The VM writes at least as fast as we send, so another iteration would leave as much, and post-copy is short. */
   | "dirty-rate-too-high"
   | "iteration-cap"
   | "total-sent-cap";
@@ -104,21 +106,31 @@ export type PrecopyVerdict =
 
 export function precopyPolicy(statistics: IterationStatistics, limits: PrecopyLimits): PrecopyVerdict {
   for (const [name, value] of Object.entries(statistics)) assert(value >= 0, `negative ${name}`);
-  const reason = reasonToStop(statistics, limits);
-  const share = reason === "dirty-rate-too-high" ? shareToKeep(statistics, limits) : undefined;
+  const isBehind =
+    isDirtyRateTooHigh(statistics) && statistics.remainingBlocks > limits.remainingBlocksToFreeze;
+  const share = isBehind ? shareToKeep(statistics, limits) : undefined;
   if (share !== undefined) return { decision: "throttle", reason: "dirty-rate-too-high", share };
+  const reason = reasonToStop(statistics, limits);
   if (reason !== undefined) return { decision: "stop-copying", reason };
   return { decision: "iterate", reason: "converging" };
 }
 
+/**
+ * Whether the VM wrote at least as many blocks as were sent in the same time, so that another iteration would leave as
+ * many. An iteration that sent nothing does not show how fast we can send.
+ */
+function isDirtyRateTooHigh({ dirtiedBlocks, sentBlocks }: IterationStatistics): boolean {
+  return sentBlocks > 0 && dirtiedBlocks >= sentBlocks;
+}
+
 function reasonToStop(
-  { iteration, dirtiedBlocks, sentBlocks, remainingBlocks, totalSentBlocks, diskBlocks }: IterationStatistics,
-  { remainingBlocksToFreeze, iterationsMax, totalSentFactorMax }: PrecopyLimits,
+  statistics: IterationStatistics,
+  { remainingBlocksToFreeze, iterationsMax, totalSentFactorMax, leftSecondsMax }: PrecopyLimits,
 ): StopReason | undefined {
+  const { iteration, remainingBlocks, leftMs, totalSentBlocks, diskBlocks } = statistics;
   if (remainingBlocks <= remainingBlocksToFreeze) return "little-remains";
-  // The VM wrote at least as many blocks as were sent in the same time, so another iteration would leave as many. An
-  // iteration that sent nothing does not show how fast we can send.
-  if (sentBlocks > 0 && dirtiedBlocks >= sentBlocks) return "dirty-rate-too-high";
+  // With much left, go on up to the caps: the writes may be a burst, and post-copy would take long.
+  if (isDirtyRateTooHigh(statistics) && leftMs <= leftSecondsMax * 1000) return "dirty-rate-too-high";
   if (iteration >= iterationsMax) return "iteration-cap";
   if (totalSentBlocks >= totalSentFactorMax * diskBlocks) return "total-sent-cap";
   return undefined;

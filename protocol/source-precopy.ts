@@ -301,12 +301,15 @@ function endRound(
   sender.add(written);
   for (const bitmap of written) bitmap.clear();
   const doneBlocks = sender.sentBlocks + sender.skippedBlocks;
+  const { msPerBlock = Number.POSITIVE_INFINITY } = trip.pace ?? {};
   const verdict = precopyPolicy(
     {
       iteration: trip.iteration,
       dirtiedBlocks,
       sentBlocks: doneBlocks - trip.doneBeforeRound,
       remainingBlocks: sender.remainingBlocks,
+      // Without a measured pace, the rest cannot be called long.
+      leftMs: Number.isFinite(msPerBlock) ? sender.remainingBlocks * msPerBlock : 0,
       totalSentBlocks: sender.sentBlocks,
       diskBlocks: blockCountsOf(context).reduce((sum, count) => sum + count, 0),
       writeShare: trip.writeShare,

@@ -128,7 +128,7 @@ const Migration = z.strictObject({
   }),
   leftSecondsMax: option(z.number().min(0).max(86_400).default(30), {
     description:
-      "`sentInVainMax` counts only while the link can send the rest of the disk in this many seconds",
+      "a guest that outruns the link ends pre-copy early only if the rest of the disk can be sent in this many seconds",
     reason:
       "until the rest has arrived, the guest depends on the source: if that host fails, the missing data is lost",
   }),

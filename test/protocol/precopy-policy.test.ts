@@ -18,6 +18,7 @@ const converging: IterationStatistics = {
   dirtiedBlocks: 500,
   sentBlocks: 1000,
   remainingBlocks: 500,
+  leftMs: 1000,
   totalSentBlocks: 11_000,
   diskBlocks: 10_000,
   writeShare: 1,
@@ -34,6 +35,7 @@ describe("pre-copy policy", () => {
   it.each<[string, Partial<IterationStatistics>, Partial<IterationStatistics>]>([
     ["little-remains", { remainingBlocks: 100 }, { remainingBlocks: 101 }],
     ["dirty-rate-too-high", { dirtiedBlocks: 1000 }, { dirtiedBlocks: 999 }],
+    ["dirty-rate-too-high", { dirtiedBlocks: 1000, leftMs: 30_000 }, { dirtiedBlocks: 1000, leftMs: 30_001 }],
     ["iteration-cap", { iteration: 5 }, { iteration: 4 }],
     ["total-sent-cap", { totalSentBlocks: 30_000 }, { totalSentBlocks: 29_999 }],
   ])("pre-copy stops with reason %s exactly at the limit", (reason, at, before) => {

@@ -180,6 +180,7 @@ function copyDisk(
         dirtiedBlocks: writtenBytes / BLOCK_SIZE_BYTES,
         sentBlocks: toSendBytes / BLOCK_SIZE_BYTES,
         remainingBlocks: Math.max(0, writtenBytes - hotBytes) / BLOCK_SIZE_BYTES,
+        leftMs: Math.max(0, writtenBytes - hotBytes) / linkBytesPerMs,
         totalSentBlocks: sentBytes / BLOCK_SIZE_BYTES,
         diskBlocks: vbdsBytes / BLOCK_SIZE_BYTES,
         writeShare,
