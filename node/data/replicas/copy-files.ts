@@ -1,4 +1,4 @@
-/** Creates and enlarges the files of a replica that gets recovery points, and compares its disks with the VM's. */
+/** Creates and enlarges the files of this host's copy of a VM, and compares its disks with the VM's. */
 
 import { randomBytes } from "node:crypto";
 import { diskLayersOf } from "../../../protocol/layers.ts";
@@ -7,10 +7,12 @@ import { qcow2Names } from "../../../protocol/qcow2-names.ts";
 import { isPresent } from "../../../storage/files/missing.ts";
 import { sizeOfPath } from "../../../storage/files/path-size.ts";
 import type { Metadata } from "../../../storage/metadata/metadata.ts";
+import { withoutIdentity } from "../../../storage/metadata/own-copy.ts";
 import type { DomainRecord, VbdRecord } from "../../../storage/metadata/records.ts";
 import { type HostPaths, makeDomainFolder } from "../../config/host-paths.ts";
 import { enlarge } from "../domains/changes/resize-vbd.ts";
-import { placeOf } from "../domains/copies/arriving-places.ts";
+import { newFileOf, placeOf } from "../domains/copies/arriving-places.ts";
+import { besideKept, type Keeping } from "../domains/copies/kept-copies.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
 
 type Vbds = Pick<DomainDescription, "vbds">;
@@ -21,46 +23,72 @@ type Deps = {
   domains: Pick<HostDomains, "hypervisorFor" | "vbds">;
 };
 
+type Placing = {
+  /** Awaited before a file is enlarged. */
+  beforeGrowth?: () => Promise<void>;
+  /** If set, a file that exists stays as it is, and the disk gets a new one beside it. */
+  keeping?: Keeping | undefined;
+};
+
 /**
- * Returns the records of the replica's disks, and the names of those whose files were created now. `beforeGrowth` is
- * awaited before a file is enlarged.
+ * Chooses the file of each disk, and enlarges those that are too small. Returns records without identities, so that a
+ * half-written file cannot be mistaken for a replica. Store them before `createFiles`: a file without a record would
+ * block the next attempt.
  */
-export async function prepareFiles(
+export async function placeFiles(
   { metadata, paths, domains }: Deps,
   domain: DomainDescription,
-  beforeGrowth: () => Promise<void>,
-): Promise<{ vbds: VbdRecord[]; created: string[] }> {
+  { beforeGrowth, keeping }: Placing,
+): Promise<VbdRecord[]> {
   makeDomainFolder(paths, domain.id);
-  const hypervisor = domains.hypervisorFor(domain);
-  const { gate } = domains.vbds;
+  const host = { hypervisor: domains.hypervisorFor(domain), paths };
   const vbds: VbdRecord[] = [];
-  const created: string[] = [];
   for (const { name, sizeBytes } of domain.vbds) {
-    const found: VbdRecord | undefined = await metadata.vbds.get(domain.id, name);
-    const path = await placeOf({ hypervisor, paths }, domain, { name, sizeBytes, known: found?.path });
-    // Drop the file's stored identity, so that a half-written file cannot be mistaken for a replica.
-    const { identity: _identity, ...stored } = found ?? {
-      domain: domain.id,
-      name,
-      sizeBytes,
-      exportToken: randomBytes(16).toString("hex"),
-      identity: undefined,
-    };
-    const known = { ...stored, path };
-    if (!isPresent(path)) {
-      // Store the record before creating the file: a file without a record would block the next attempt.
-      if (found?.path !== path) await metadata.vbds.put(known, { sync: true });
-      await gate.create({ ...known, sizeBytes });
-      created.push(name);
-    } else if (sizeOfPath(known.path) < sizeBytes) {
-      await gate.writing(found ?? known, async ({ link }) => {
-        await beforeGrowth();
+    const found = await metadata.vbds.get(domain.id, name);
+    const path = await placeOf(host, domain, { name, sizeBytes, known: found?.path });
+    const disk = { domain: domain.id, name, path, sizeBytes };
+    if (keeping !== undefined && isPresent(path)) {
+      vbds.push(besideKept(newFileOf(host, domain, name), found, { ...disk, ...keeping }));
+      continue;
+    }
+    if (isPresent(path) && sizeOfPath(path) < sizeBytes) {
+      await domains.vbds.gate.writing({ ...found, domain: domain.id, name, path }, async ({ link }) => {
+        await beforeGrowth?.();
         enlarge(link, sizeBytes);
       });
     }
-    vbds.push({ ...known, sizeBytes });
+    vbds.push({
+      exportToken: randomBytes(16).toString("hex"),
+      ...(found && withoutIdentity(found)),
+      ...disk,
+    });
   }
-  return { vbds, created };
+  return vbds;
+}
+
+/** Creates the files that are missing, and returns the names of their disks. */
+export async function createFiles({ domains }: Deps, vbds: readonly VbdRecord[]): Promise<string[]> {
+  const missing = vbds.filter(({ path }) => !isPresent(path));
+  for (const vbd of missing) await domains.vbds.gate.create(vbd);
+  return missing.map(({ name }) => name);
+}
+
+/**
+ * Places and creates the files for a recovery point. Returns their records, and the names of the disks whose files were
+ * created now. Changes only the records of disks that get another path.
+ */
+export async function prepareFiles(
+  deps: Deps,
+  domain: DomainDescription,
+  beforeGrowth: () => Promise<void>,
+): Promise<{ vbds: VbdRecord[]; created: string[] }> {
+  const vbds = await placeFiles(deps, domain, { beforeGrowth });
+  for (const vbd of vbds.filter(({ path }) => !isPresent(path))) {
+    const found = await deps.metadata.vbds.get(domain.id, vbd.name);
+    if (found?.path !== vbd.path)
+      await deps.metadata.vbds.put({ ...vbd, sizeBytes: (found ?? vbd).sizeBytes }, { sync: true });
+  }
+  return { vbds, created: await createFiles(deps, vbds) };
 }
 
 /** Whether `one` has a disk that `other` lacks. */

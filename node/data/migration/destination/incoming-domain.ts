@@ -3,7 +3,6 @@
  * the hypervisor.
  */
 
-import { randomBytes } from "node:crypto";
 import { rm } from "node:fs/promises";
 import type { BlockBitmap } from "../../../../protocol/block-bitmap.ts";
 import type { DomainDescription, MigrationId, SyncChoice, VbdIndex } from "../../../../protocol/messages.ts";
@@ -13,7 +12,6 @@ import { byteRangeOf, type Generation } from "../../../../protocol/units.ts";
 import { FdByteFile } from "../../../../storage/files/byte-file.ts";
 import { isPresent } from "../../../../storage/files/missing.ts";
 import { dropPageCache } from "../../../../storage/files/page-cache.ts";
-import { sizeOfPath } from "../../../../storage/files/path-size.ts";
 import { PresenceLog } from "../../../../storage/logs/presence-log.ts";
 import { presentPoint } from "../../../../storage/metadata/point-repository.ts";
 import type { DomainRecord, ReplicaRecord, VbdRecord } from "../../../../storage/metadata/records.ts";
@@ -32,15 +30,13 @@ import { CopyAttachment } from "../../attachment/copy-attachment.ts";
 import type { NbdAttachmentOptions } from "../../attachment/nbd-attachment.ts";
 import type { SummedDisk } from "../../check/known-damage.ts";
 import type { DataDeps } from "../../deps.ts";
-import { enlarge } from "../../domains/changes/resize-vbd.ts";
-import { newFileOf, placeOf } from "../../domains/copies/arriving-places.ts";
 import { forgetForeignPaths } from "../../domains/copies/foreign-paths.ts";
 import {
   beginOtherForms,
   removeFormerCopies,
   restoreFormerCopies,
 } from "../../domains/copies/former-copies.ts";
-import { besideKept, forgetNotes, type Keeping, restoreKept } from "../../domains/copies/kept-copies.ts";
+import { forgetNotes, type Keeping, restoreKept } from "../../domains/copies/kept-copies.ts";
 import type { KeptMemory } from "../../domains/copies/kept-memory.ts";
 import { renameCopies, renamesOf } from "../../domains/copies/renamed-copies.ts";
 import { setAsideFolders } from "../../domains/copies/undo-files.ts";
@@ -49,6 +45,7 @@ import { refuseOtherFile, shortenClosed, withFormats } from "../../domains/disks
 import { isReplacedByHand, twinsOf } from "../../domains/guests/twins.ts";
 import type { HostDomains } from "../../domains/host-domains.ts";
 import type { Hooks } from "../../hooks/hooks.ts";
+import { createFiles, placeFiles } from "../../replicas/copy-files.ts";
 import { CUT_SHORT, isFirstAttempt, restoredLabel } from "../../replicas/copy-labels.ts";
 import type { PrecopyUndo } from "../../replicas/precopy-undo.ts";
 import type { ReceptionRoom } from "../../transfer/reception-room.ts";
@@ -157,34 +154,14 @@ export class DomainReception {
     const sums = await domains.vbds.sums.editCopy(domain.id);
     this.sums = sums;
     await this.undo?.begin(sums);
-    const vbds: VbdRecord[] = [];
-    for (const { name, sizeBytes } of domain.vbds) {
-      const known = await metadata.vbds.get(domain.id, name);
-      const newFile = newFileOf({ hypervisor, paths }, domain, name);
-      const path = await placeOf({ hypervisor, paths }, domain, { name, sizeBytes, known: known?.path });
-      if (this.doubt !== undefined && isPresent(path)) {
-        const vbd = { domain: domain.id, name, path, sizeBytes };
-        vbds.push(besideKept(newFile, known, { ...vbd, ...(await this.#reasonToKeep(this.doubt)) }));
-        continue;
-      }
-      // The disk has grown since this copy was made. The source sends the new blocks too.
-      if (isPresent(path) && sizeOfPath(path) < sizeBytes)
-        await gate.writing({ ...known, domain: domain.id, name, path }, async ({ link }) =>
-          enlarge(link, sizeBytes),
-        );
-      const exportToken = known?.exportToken ?? randomBytes(16).toString("hex");
-      const { origin, kept } = known ?? {};
-      const facts = { ...(origin && { origin }), ...(kept && { kept }) };
-      vbds.push({ domain: domain.id, name, path, sizeBytes, exportToken, ...facts });
-    }
+    const keeping = this.doubt === undefined ? undefined : await this.#reasonToKeep(this.doubt);
+    const vbds = await placeFiles(this.#deps, domain, { keeping });
     // Checksums outlast a crash only with undo logs, which name the blocks that have changed.
     const changes = (await this.undo?.open(vbds, replaced)) ?? { sums: await sums.atRest([]) };
-    // Store no file identity yet: these files are half written, and after a crash must not be taken for a replica.
     await metadata.journal.commit({ vbds, ...changes });
     // Create the new files after their records: after a crash in between, `restoreKept` finds and deletes them.
-    const created = vbds.filter(({ path }) => !isPresent(path));
-    for (const vbd of created) await gate.create(vbd);
-    this.#sumFiles = vbds.map((vbd) => sums.of(vbd, { isNew: created.includes(vbd) }));
+    const created = await createFiles(this.#deps, vbds);
+    this.#sumFiles = vbds.map((vbd) => sums.of(vbd, { isNew: created.includes(vbd.name) }));
     this.trusted = vbds
       .map(({ path }, vbd) => ({ vbd, path, sums: this.#sumFiles[vbd]! }))
       .filter(({ vbd }) => choices[vbd]?.rung === "bitmaps");
