@@ -55,12 +55,13 @@ export async function wholeCommit(
 export function receivingCommit(
   { self, clock }: Pick<CopyStateDeps, "self" | "clock">,
   record: Omit<PointRecord, "labelledAt">,
+  reason = "the transfer of a recovery point was interrupted",
 ): Commit & { point: PointRecord } {
   const labelledAt = clock.wallMs();
   const { domain, whole } = record;
   const label = { domain, host: self, generation: whole?.generation ?? 0, updatedAt: labelledAt };
   return {
-    replicas: [{ ...label, state: "receiving", reason: "the transfer of a recovery point was interrupted" }],
+    replicas: [{ ...label, state: "receiving", reason }],
     point: { ...record, labelledAt },
   };
 }

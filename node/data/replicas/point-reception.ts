@@ -31,11 +31,11 @@ import { type CopiesDeps, describedFields, examineCopies, ownedHere } from "../d
 import { forgetForeignPaths } from "../domains/copies/foreign-paths.ts";
 import { restoreFormerCopies } from "../domains/copies/former-copies.ts";
 import { unlessDamaged } from "../domains/copies/undo-files.ts";
-import type { DiskSums } from "../domains/disks/disk-sums.ts";
 import { withFormats } from "../domains/disks/qcow2-vbds.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
 import type { ReceptionRoom } from "../transfer/reception-room.ts";
 import { changeChoices } from "./choices.ts";
+import { CopyEdit } from "./copy-edit.ts";
 import { haveSameDisks, haveSameVbds, isDescribed, prepareFiles } from "./copy-files.ts";
 import {
   type CopyStateDeps,
@@ -43,7 +43,6 @@ import {
   isAtEnd,
   isUntouched,
   namedPoint,
-  receivingCommit,
   stateFrom,
   type WholeState,
   wholeCommit,
@@ -93,7 +92,7 @@ export class PointReception {
   #arriving: PointRecord | undefined;
   /** Set if the VM has other disks than the replica. */
   #rearrangement: Rearrangement | undefined;
-  #sums: DiskSums | undefined;
+  #edit: CopyEdit | undefined;
   #state = "";
   /** How many points the source wants kept; undefined if it has not said that. */
   #keep: number | undefined;
@@ -163,9 +162,12 @@ export class PointReception {
     // `held` takes the lock, so any deletion of logs that does not know this name has ended afterwards.
     this.#endSparing = kept.spareLogs(undo);
     const held = await kept.held(domain.id);
-    const sums = await this.#deps.domains.vbds.sums.editCopy(domain.id);
-    this.#sums = sums;
-    const beforeGrowth = (): Promise<void> => this.#markGrowing(whole, undo, held);
+    const edit = await CopyEdit.open(this.#deps, domain.id);
+    this.#edit = edit;
+    const beforeGrowth = async (): Promise<void> => {
+      if (whole !== undefined && held !== undefined)
+        await edit.mark({ source: this.#channel.peer, state: randomUUID(), whole }, { kept, undo });
+    };
     const rearranged = await rearrangement?.prepare(beforeGrowth);
     const { vbds, created } = rearranged ?? (await prepareFiles(this.#deps, domain, beforeGrowth));
     const files = rearranged?.files ?? vbds;
@@ -176,7 +178,7 @@ export class PointReception {
       withFormats(domain, named).map((vbd, index) => ({
         ...vbd,
         held: this.#files[index]!,
-        sums: sums.of(files[index]!, { isNew: created.includes(files[index]!.name) }),
+        sums: edit.sums.of(files[index]!, { isNew: created.includes(files[index]!.name) }),
       })),
     );
     // An earlier point, import or migration may have ended with a failed sync.
@@ -285,7 +287,7 @@ export class PointReception {
     } finally {
       if (this.#files.length > 0) await this.#deps.domains.vbds.gate.settle(this.#begin.domain.id);
       for (const file of this.#files) file.close();
-      await this.#sums?.close();
+      await this.#edit?.sums.close();
     }
     this.#deps.room.leave(this.#begin.migration);
   }
@@ -317,7 +319,7 @@ export class PointReception {
     const left = vbds.flatMap(({ identity }) => (identity === undefined ? [] : [identity]));
     if (left.length < vbds.length) return;
     const point = { ...arriving, arriving: { ...arriving.arriving, left } };
-    await metadata.journal.commit({ point, sums: await this.#sums?.atRest(vbds) });
+    await metadata.journal.commit({ point, sums: await this.#edit?.sums.atRest(vbds) });
   }
 
   /** Throws PEER_REFUSED while a migration in the journal may still change the VM's owner. */
@@ -406,24 +408,6 @@ export class PointReception {
     return copies;
   }
 
-  /**
-   * Marks the replica as receiving before a file is enlarged. Otherwise a crash would leave what looks like another
-   * program's change.
-   */
-  async #markGrowing(
-    whole: WholeState | undefined,
-    undo: string,
-    held: KeptPointsRecord | undefined,
-  ): Promise<void> {
-    if (whole === undefined || held === undefined) return;
-    const { id: domain } = this.#begin.domain;
-    const arriving = { bootId: this.#deps.domains.vbds.bootId, undo };
-    const record = { domain, source: this.#channel.peer, state: randomUUID(), whole, arriving };
-    await this.#deps.kept.commit(domain, receivingCommit(this.#deps, record), (now) =>
-      withoutLogsOf([], now),
-    );
-  }
-
   /** Stores that the replica is being written, before anything is. */
   async #markReceiving({
     known,
@@ -441,22 +425,15 @@ export class PointReception {
     const { kept } = this.#deps;
     const { generation } = this.#begin;
     const domain = this.#rearrangement?.former ?? this.#begin.domain;
-    const { id } = domain;
     const source = this.#channel.peer;
     const record = this.#recordOf(domain, known);
     const isKnown = known?.generation === generation && known.owner === source && isDescribed(known, domain);
-    const arriving = { bootId: this.#deps.domains.vbds.bootId, undo };
-    const marks = receivingCommit(this.#deps, {
-      domain: id,
-      source,
-      state: this.#state,
-      ...(whole && { whole }),
-      arriving,
-    });
-    const sums = await this.#sums?.arriving(marks.point);
-    const changes = { ...(!isKnown && { domain: record }), vbds, ...marks, sums };
-    await kept.commit(id, changes, whole && ((held) => withoutLogsOf(created, held)));
-    this.#arriving = marks.point;
+    const changes = { ...(!isKnown && { domain: record }), vbds };
+    await this.#edit!.mark(
+      { source, state: this.#state, ...(whole && { whole }) },
+      { kept, undo, changes, created },
+    );
+    this.#arriving = this.#edit!.record;
   }
 
   #recordOf(domain: DomainDescription, known: DomainRecord | undefined): DomainRecord {
@@ -514,7 +491,7 @@ export class PointReception {
       }));
       const step = { newest, undo: arriving.undo, logs, keep: this.#keep };
       const changes = await wholeCommit(this.#deps, domain, record, this.#files);
-      await kept.advance(domain.id, { ...changes, sums: await this.#sums?.atRest(changes.vbds) }, step);
+      await kept.advance(domain.id, { ...changes, sums: await this.#edit?.sums.atRest(changes.vbds) }, step);
     } else {
       await this.#rearrangement.complete(
         {
@@ -523,7 +500,7 @@ export class PointReception {
           keptPoints: { domain: domain.id, keep: this.#keep ?? 1, newest, older: [] },
         },
         this.#files,
-        this.#sums!,
+        this.#edit!.sums,
       );
     }
     this.#arriving = undefined;
@@ -561,18 +538,6 @@ function ownBlocksOf(held: KeptPointsRecord | undefined): OwnBlocks | undefined 
     BlockBitmap.decode(Buffer.from(bitmap, "base64"), blockCount),
   );
   return { type: "own-blocks", ...facts, blocks: decoded };
-}
-
-/**
- * Returns `held` without `ownBlocks`, which the next write makes wrong. Also drops the older points that need an undo
- * log of a disk in `created`, because that log belongs to the disk's former file.
- */
-function withoutLogsOf(
-  created: readonly string[],
-  { ownBlocks: _own, ...held }: KeptPointsRecord,
-): KeptPointsRecord {
-  const lost = held.older.findIndex(({ logs }) => logs.some(({ vbd }) => created.includes(vbd)));
-  return lost < 0 ? held : { ...held, older: held.older.slice(0, lost) };
 }
 
 function copiesOf(

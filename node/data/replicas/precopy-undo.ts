@@ -21,16 +21,10 @@ import type { DomainRecord, PointRecord, VbdRecord } from "../../../storage/meta
 import { NodeError } from "../../errors/errors.ts";
 import type { DiskSums } from "../domains/disks/disk-sums.ts";
 import type { ReceptionRoom } from "../transfer/reception-room.ts";
+import type { CopyEdit } from "./copy-edit.ts";
 import { haveSameVbds } from "./copy-files.ts";
 import { CUT_SHORT, overwrittenLabel } from "./copy-labels.ts";
-import {
-  type CopyStateDeps,
-  exactState,
-  hasAllFiles,
-  receivingCommit,
-  stateFrom,
-  type WholeState,
-} from "./copy-state.ts";
+import { type CopyStateDeps, exactState, hasAllFiles, stateFrom, type WholeState } from "./copy-state.ts";
 import { foreignWriteOf } from "./foreign-writes.ts";
 import type { KeptPoints } from "./kept-points.ts";
 
@@ -117,17 +111,10 @@ export class PrecopyUndo {
   }
 
   /** Stores that the replica is being written. Call this before its files or their records change. */
-  async begin(sums: DiskSums): Promise<void> {
+  async begin(edit: CopyEdit): Promise<void> {
     if (!this.keepsPoint) return;
-    const { kept, domains } = this.#deps;
-    const { point } = this.#replica;
-    const arriving = { bootId: domains.vbds.bootId, undo: this.#name };
-    const marks = receivingCommit(this.#deps, { ...point, arriving });
-    const replicas = marks.replicas!.map((label) => ({ ...label, reason: CUT_SHORT }));
-    const changes = { ...marks, replicas, sums: await sums.arriving(marks.point) };
-    // The first write makes `ownBlocks` wrong.
-    await kept.commit(point.domain, changes, ({ ownBlocks: _own, ...held }) => held);
-    this.#record = marks.point;
+    await edit.mark(this.#replica.point, { kept: this.#deps.kept, undo: this.#name, reason: CUT_SHORT });
+    this.#record = edit.record;
   }
 
   /**

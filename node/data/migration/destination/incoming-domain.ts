@@ -45,6 +45,7 @@ import { refuseOtherFile, shortenClosed, withFormats } from "../../domains/disks
 import { isReplacedByHand, twinsOf } from "../../domains/guests/twins.ts";
 import type { HostDomains } from "../../domains/host-domains.ts";
 import type { Hooks } from "../../hooks/hooks.ts";
+import { CopyEdit } from "../../replicas/copy-edit.ts";
 import { createFiles, placeFiles } from "../../replicas/copy-files.ts";
 import { CUT_SHORT, isFirstAttempt, restoredLabel } from "../../replicas/copy-labels.ts";
 import type { PrecopyUndo } from "../../replicas/precopy-undo.ts";
@@ -151,9 +152,10 @@ export class DomainReception {
     if (this.doubt === undefined) await this.#followRenames();
     const replaced =
       this.doubt === undefined ? await beginOtherForms({ ...this.#deps, hypervisor }, domain) : [];
-    const sums = await domains.vbds.sums.editCopy(domain.id);
+    const edit = await CopyEdit.open(this.#deps, domain.id);
+    const { sums } = edit;
     this.sums = sums;
-    await this.undo?.begin(sums);
+    await this.undo?.begin(edit);
     const keeping = this.doubt === undefined ? undefined : await this.#reasonToKeep(this.doubt);
     const vbds = await placeFiles(this.#deps, domain, { keeping });
     // Checksums outlast a crash only with undo logs, which name the blocks that have changed.

@@ -1,0 +1,81 @@
+/**
+ * One writer's change of this host's copy of a VM: a recovery point that arrives, or the pre-copy of a migration
+ * (POINTS.md §22.3). Each writer has its own loop for the blocks.
+ */
+
+import type { Commit } from "../../../storage/metadata/migration-journal.ts";
+import type { KeptPointsRecord } from "../../../storage/metadata/point-records.ts";
+import type { PointRecord } from "../../../storage/metadata/records.ts";
+import type { DiskSums } from "../domains/disks/disk-sums.ts";
+import { type CopyStateDeps, receivingCommit } from "./copy-state.ts";
+import type { KeptPoints } from "./kept-points.ts";
+
+type Deps = Pick<CopyStateDeps, "self" | "metadata" | "paths" | "clock" | "domains">;
+
+type Marking = {
+  kept: KeptPoints;
+  /** The name of the undo logs that lead back to the last complete state. */
+  undo: string;
+  /** Stored in the same batch. */
+  changes?: Commit;
+  /** The disks whose files are new. */
+  created?: readonly string[];
+  /** Replaces the reason in the copy's label. */
+  reason?: string;
+};
+
+export class CopyEdit {
+  /** The caller closes them. */
+  readonly sums: DiskSums;
+  readonly #deps: Deps;
+  readonly #domain: string;
+  #record: PointRecord | undefined;
+
+  private constructor(deps: Deps, domain: string, sums: DiskSums) {
+    this.#deps = deps;
+    this.#domain = domain;
+    this.sums = sums;
+  }
+
+  /** Call this before the copy's files or their records change. */
+  static async open(deps: Deps, domain: string): Promise<CopyEdit> {
+    return new CopyEdit(deps, domain, await deps.domains.vbds.sums.editCopy(domain));
+  }
+
+  /** The copy's record since `mark`. */
+  get record(): PointRecord | undefined {
+    return this.#record;
+  }
+
+  /**
+   * Stores that the copy is being written. Call this before a file is written or enlarged: otherwise a crash would leave
+   * what looks like another program's change.
+   */
+  async mark(
+    from: Pick<PointRecord, "source" | "state" | "whole">,
+    { kept, undo, changes, created = [], reason }: Marking,
+  ): Promise<void> {
+    const domain = this.#domain;
+    const arriving = { bootId: this.#deps.domains.vbds.bootId, undo };
+    const marks = receivingCommit(this.#deps, { ...from, domain, arriving }, reason);
+    const sums = await this.sums.arriving(marks.point);
+    await kept.commit(
+      domain,
+      { ...changes, ...marks, sums },
+      from.whole && ((held) => withoutLogsOf(created, held)),
+    );
+    this.#record = marks.point;
+  }
+}
+
+/**
+ * Returns `held` without `ownBlocks`, which the next write makes wrong. Also drops the older points that need an undo
+ * log of a disk in `created`, because that log belongs to the disk's former file.
+ */
+function withoutLogsOf(
+  created: readonly string[],
+  { ownBlocks: _own, ...held }: KeptPointsRecord,
+): KeptPointsRecord {
+  const lost = held.older.findIndex(({ logs }) => logs.some(({ vbd }) => created.includes(vbd)));
+  return lost < 0 ? held : { ...held, older: held.older.slice(0, lost) };
+}
