@@ -3,6 +3,7 @@
  * (POINTS.md §22.3). Each writer has its own loop for the blocks.
  */
 
+import type { SharedLog } from "../../../storage/logs/open-undo-logs.ts";
 import type { Commit } from "../../../storage/metadata/migration-journal.ts";
 import type { KeptPointsRecord } from "../../../storage/metadata/point-records.ts";
 import type { PointRecord } from "../../../storage/metadata/records.ts";
@@ -24,12 +25,15 @@ type Marking = {
   reason?: string;
 };
 
+export type EditLog = SharedLog & { path: string };
+
 export class CopyEdit {
   /** The caller closes them. */
   readonly sums: DiskSums;
   readonly #deps: Deps;
   readonly #domain: string;
   #record: PointRecord | undefined;
+  #logs: (EditLog | undefined)[] = [];
 
   private constructor(deps: Deps, domain: string, sums: DiskSums) {
     this.#deps = deps;
@@ -65,6 +69,35 @@ export class CopyEdit {
       from.whole && ((held) => withoutLogsOf(created, held)),
     );
     this.#record = marks.point;
+  }
+
+  /** Per disk: its undo log. Empty while none is open. */
+  get logs(): readonly (EditLog | undefined)[] {
+    return this.#logs;
+  }
+
+  /** Opens or creates the undo log of each disk that is not undefined. If one fails, none stays open. */
+  async openLogs(
+    undo: string,
+    disks: readonly ({ name: string; sizeBytes: number } | undefined)[],
+  ): Promise<void> {
+    const { paths, domains } = this.#deps;
+    try {
+      for (const disk of disks) {
+        const path = disk && paths.undoLog(this.#domain, disk.name, undo);
+        this.#logs.push(
+          path === undefined ? path : { ...(await domains.vbds.undoLogs.open(path, disk!.sizeBytes)), path },
+        );
+      }
+    } catch (error) {
+      await this.closeLogs();
+      throw error;
+    }
+  }
+
+  /** Keeps their files. Idempotent. */
+  async closeLogs(): Promise<void> {
+    await Promise.all(this.#logs.splice(0).map((log) => log?.release()));
   }
 }
 

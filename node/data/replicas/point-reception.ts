@@ -118,7 +118,7 @@ export class PointReception {
    * Opens the replica. Returns its state, and what it contains of each disk. Throws the reason if the point is refused.
    */
   async open(): Promise<{ session: string; copies: CopyAtDestination[] }> {
-    const { metadata, paths, room, kept } = this.#deps;
+    const { metadata, room, kept } = this.#deps;
     const { domain, migration } = this.#begin;
     await this.#refuseUnsettled(domain);
     const known = await metadata.domains.get(domain.id);
@@ -183,11 +183,10 @@ export class PointReception {
     );
     // An earlier point, import or migration may have ended with a failed sync.
     if (!keepsState && !isReplica) await this.#writer.dropCached();
-    const logs = files.map(({ name }) =>
-      rearrangement?.overwrites(name) === false ? undefined : paths.undoLog(domain.id, name, undo),
-    );
+    const logged = files.map((file) => (rearrangement?.overwrites(file.name) === false ? undefined : file));
     // With a damaged log the replica cannot go back any more, so it is treated like a new one.
-    if (whole !== undefined && !(await this.#writer.openLogs(kept.logs, logs))) whole = undefined;
+    if (whole !== undefined) whole = await edit.openLogs(undo, logged).then(() => whole, unlessDamaged);
+    this.#writer.useLogs(edit.logs);
     const isAsLeft =
       record !== undefined && !isTouched && created.length === 0 && rearrangement === undefined;
     if (isAsLeft && haveSameVbds(known!, domain)) this.ownBlocks = ownBlocksOf(held);
@@ -201,7 +200,10 @@ export class PointReception {
       created,
     });
     this.#endSparing();
-    room.begin(migration, [...files.map(({ path }) => path), ...logs.filter((log) => log !== undefined)]);
+    room.begin(
+      migration,
+      [...files, ...edit.logs].flatMap((file) => file?.path ?? []),
+    );
     // An earlier session has labelled the replica as receiving. If it has written nothing, the replica is as the VM left it.
     const isStillAtEnd =
       isExpected &&
@@ -282,7 +284,7 @@ export class PointReception {
     this.#endSparing?.();
     try {
       const isDurable = await this.#flushInterrupted();
-      await this.#writer.close();
+      await this.#writer.close().finally(() => this.#edit?.closeLogs());
       if (isDurable) await this.#noteLeft();
     } finally {
       if (this.#files.length > 0) await this.#deps.domains.vbds.gate.settle(this.#begin.domain.id);
@@ -479,6 +481,7 @@ export class PointReception {
     await this.#refuseDisplaced();
     const changed = this.#writer.changed;
     await this.#writer.close();
+    await this.#edit!.closeLogs();
     const point = { generation, number, atMs };
     const whole = { generation: generation - 1, point };
     const record = { source: this.#channel.peer, state: stateAt(this.#state, point), whole };

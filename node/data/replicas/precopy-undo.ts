@@ -6,7 +6,7 @@
 
 import { randomUUID } from "node:crypto";
 import { statSync } from "node:fs";
-import { messageOf } from "../../../protocol/errors.ts";
+import { assert, messageOf } from "../../../protocol/errors.ts";
 import type { DomainDescription, PointsLost, VbdIndex } from "../../../protocol/messages.ts";
 import { nameOfState } from "../../../protocol/points/kept.ts";
 import { BLOCK_SIZE_BYTES, type BlockRun } from "../../../protocol/units.ts";
@@ -14,7 +14,6 @@ import type { BlockStore } from "../../../storage/blocks/block-store.ts";
 import type { SpaceMeter } from "../../../storage/files/free-space.ts";
 import { isPresent } from "../../../storage/files/missing.ts";
 import { occupiedBytes } from "../../../storage/files/path-size.ts";
-import type { SharedLog } from "../../../storage/logs/open-undo-logs.ts";
 import { ownCopy } from "../../../storage/metadata/own-copy.ts";
 import { presentPoint } from "../../../storage/metadata/point-repository.ts";
 import type { DomainRecord, PointRecord, VbdRecord } from "../../../storage/metadata/records.ts";
@@ -74,10 +73,10 @@ export class PrecopyUndo {
   readonly #replica: Replica;
   readonly #name: string;
   readonly #meter: SpaceMeter;
-  /** Per disk of the migration: its undo log. A disk that the point lacks has none. */
-  #logs: (SharedLog | undefined)[] = [];
+  #edit: CopyEdit | undefined;
+  /** Per disk of the migration: whether it has an undo log. */
+  #isLogged: readonly boolean[] = [];
   readonly #saving = new Set<Promise<void>>();
-  #record: PointRecord | undefined;
   #givingUp: Promise<void> | undefined;
 
   private constructor(deps: PrecopyUndoDeps, replica: Replica) {
@@ -114,7 +113,7 @@ export class PrecopyUndo {
   async begin(edit: CopyEdit): Promise<void> {
     if (!this.keepsPoint) return;
     await edit.mark(this.#replica.point, { kept: this.#deps.kept, undo: this.#name, reason: CUT_SHORT });
-    this.#record = edit.record;
+    this.#edit = edit;
   }
 
   /**
@@ -126,18 +125,18 @@ export class PrecopyUndo {
     vbds: readonly VbdRecord[],
     replaced: readonly string[],
   ): Promise<{ domain?: DomainRecord } | undefined> {
-    const { kept, paths } = this.#deps;
     const { known, files } = this.#replica;
     const fileOf = (name: string): VbdRecord | undefined =>
       replaced.includes(name) ? undefined : files.find((file) => file.name === name);
     if (vbds.some(({ name, path }) => (fileOf(name)?.path ?? path) !== path))
       await this.giveUp("a disk of the replica gets another file");
     if (!this.keepsPoint) return undefined;
+    this.#isLogged = vbds.map(({ name }) => fileOf(name) !== undefined);
     try {
-      for (const { name, sizeBytes } of vbds)
-        this.#logs.push(
-          fileOf(name) && (await kept.logs.open(paths.undoLog(known.id, name, this.#name), sizeBytes)),
-        );
+      await this.#edit!.openLogs(
+        this.#name,
+        vbds.map((vbd) => fileOf(vbd.name) && vbd),
+      );
     } catch (error) {
       await this.giveUp(`its undo log cannot be created: ${messageOf(error)}`);
       return undefined;
@@ -154,8 +153,9 @@ export class PrecopyUndo {
    * up, because a replica must never block a migration (architecture.md rule 7).
    */
   async save(vbd: VbdIndex, store: BlockStore, runs: readonly BlockRun[]): Promise<void> {
-    const log = this.#logs[vbd]?.log;
-    if (log === undefined || !this.keepsPoint) return this.#givingUp;
+    const log = this.#edit?.logs[vbd]?.log;
+    if (!this.keepsPoint || !this.#isLogged[vbd]) return this.#givingUp;
+    assert(log !== undefined, "a block arrives after the undo logs were closed");
     const unsaved = runs.filter((run) => !log.has(run));
     if (unsaved.length === 0) return;
     const bytes = unsaved.reduce((sum, { count }) => sum + count * BLOCK_SIZE_BYTES, 0);
@@ -206,7 +206,7 @@ export class PrecopyUndo {
   /** Closes the undo logs, and keeps their files. Idempotent. */
   async close(): Promise<void> {
     await Promise.allSettled(this.#saving);
-    await Promise.all(this.#logs.map((log) => log?.release()));
+    await this.#edit?.closeLogs();
   }
 
   /**
@@ -215,7 +215,7 @@ export class PrecopyUndo {
    */
   async noteLeft(sums: DiskSums): Promise<void> {
     const { domains, metadata } = this.#deps;
-    const record = this.#record;
+    const record = this.#edit?.record;
     if (record?.arriving === undefined || !this.keepsPoint) return;
     const { id, vbds: disks } = this.#replica.known;
     const vbds = await domains.vbds.identify({ id, vbds: disks });

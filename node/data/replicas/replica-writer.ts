@@ -16,17 +16,17 @@ import { recycle } from "../../../storage/blocks/lane-buffers.ts";
 import { knownZeroes } from "../../../storage/blocks/zero-parts.ts";
 import type { SpaceMeter } from "../../../storage/files/free-space.ts";
 import { untilAnswering } from "../../../storage/files/hanging-disks.ts";
-import type { OpenUndoLogs, SharedLog } from "../../../storage/logs/open-undo-logs.ts";
+import type { UndoLog } from "../../../storage/logs/undo-log.ts";
 import type { UndoStore } from "../../../storage/logs/undo-store.ts";
 import type { SumFile } from "../../../storage/sums/sum-file.ts";
 import type { SummedStore } from "../../../storage/sums/summed-store.ts";
 import type { FaultPoints } from "../../errors/fault-points.ts";
 import { BulkData } from "../attachment/bulk-data.ts";
 import { openSummed, type WritableCopy } from "../attachment/copy-attachment.ts";
-import { unlessDamaged } from "../domains/copies/undo-files.ts";
 import { type Blocks, partsOf, writeBlocks } from "../transfer/copy.ts";
 import { FlushBehind } from "../transfer/flush-behind.ts";
 import type { ReceptionRoom } from "../transfer/reception-room.ts";
+import type { EditLog } from "./copy-edit.ts";
 
 export type ReplicaWriterDeps = { room: Pick<ReceptionRoom, "meter" | "demand">; faults: FaultPoints };
 
@@ -41,7 +41,7 @@ type OpenDisk = {
   bulk: BulkData;
   /** Undefined for a device, which has all its space. */
   space: Space | undefined;
-  undo?: (SharedLog & { store: UndoStore; space: Space }) | undefined;
+  undo?: { log: UndoLog; store: UndoStore; space: Space } | undefined;
 };
 
 /** At most this many bytes may have arrived and not be written yet. Beyond that, no more messages are read. */
@@ -83,24 +83,12 @@ export class ReplicaWriter {
     }
   }
 
-  /**
-   * Opens the undo logs in these files, or creates them. A disk without a file gets none. Returns false, and uses none, if
-   * one is damaged.
-   */
-  async openLogs(logs: OpenUndoLogs, files: readonly (string | undefined)[]): Promise<boolean> {
+  /** Lets the writes pass these undo logs, which stay the caller's. A disk may have none. */
+  useLogs(logs: readonly (EditLog | undefined)[]): void {
     for (const [vbd, disk] of this.#disks.entries()) {
-      const file = files[vbd];
-      if (file === undefined) continue;
-      const shared = await logs.open(file, disk.file.sizeBytes).catch(unlessDamaged);
-      if (shared === undefined) break;
-      disk.undo = { ...shared, store: shared.log.over(disk.file), space: this.#spaceOf(file) };
+      const { log, path } = logs[vbd] ?? {};
+      disk.undo = log && { log, store: log.over(disk.file), space: this.#spaceOf(path!) };
     }
-    if (this.#disks.every(({ undo }, vbd) => undo !== undefined || files[vbd] === undefined)) return true;
-    for (const disk of this.#disks) {
-      await disk.undo?.release();
-      disk.undo = undefined;
-    }
-    return false;
   }
 
   store(vbd: VbdIndex): BlockStore {
@@ -176,13 +164,12 @@ export class ReplicaWriter {
     await Promise.all(this.#disks.map(({ file }) => file.file.dropAllCached()));
   }
 
-  /** Closes the replica's files and undo logs. Idempotent. */
+  /** Closes the replica's files. Idempotent. */
   async close(): Promise<void> {
     await Promise.allSettled(this.#writing);
     await this.#behind.underWay;
     for (const { file, undo } of this.#disks.splice(0)) {
       await undo?.store.close();
-      await undo?.release();
       await file.close();
     }
   }
