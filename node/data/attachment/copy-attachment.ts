@@ -142,11 +142,6 @@ export class CopyAttachment implements Copies {
     return this.#stores.map(({ link }) => link);
   }
 
-  /** The path of a copy that another program has deleted or replaced; undefined if there is none. */
-  get displaced(): string | undefined {
-    return this.#stores.find((store) => !store.isAt(store.path))?.path;
-  }
-
   async arrive(vbd: VbdIndex, blocks: ArrivedBlocks): Promise<void> {
     await this.#arriving?.(blocks.data.length);
     const store = this.store(vbd);

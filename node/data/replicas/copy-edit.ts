@@ -3,10 +3,12 @@
  * (POINTS.md §22.3). Each writer has its own loop for the blocks.
  */
 
+import { fileIdOf } from "../../../storage/files/held-file.ts";
+import type { WritableFile } from "../../../storage/files/writable-file.ts";
 import type { SharedLog } from "../../../storage/logs/open-undo-logs.ts";
 import type { Commit } from "../../../storage/metadata/migration-journal.ts";
 import type { KeptPointsRecord } from "../../../storage/metadata/point-records.ts";
-import type { PointRecord } from "../../../storage/metadata/records.ts";
+import type { PointRecord, VbdRecord } from "../../../storage/metadata/records.ts";
 import type { DiskSums } from "../domains/disks/disk-sums.ts";
 import { type CopyStateDeps, receivingCommit } from "./copy-state.ts";
 import type { KeptPoints } from "./kept-points.ts";
@@ -33,6 +35,7 @@ export class CopyEdit {
   readonly #deps: Deps;
   readonly #domain: string;
   #record: PointRecord | undefined;
+  #files: readonly { path: string; id: string | undefined }[] = [];
   #logs: (EditLog | undefined)[] = [];
 
   private constructor(deps: Deps, domain: string, sums: DiskSums) {
@@ -69,6 +72,19 @@ export class CopyEdit {
       from.whole && ((held) => withoutLogsOf(created, held)),
     );
     this.#record = marks.point;
+  }
+
+  /** Asks the gate for the files. The caller closes the handles, and keeps the files open while it writes. */
+  async openFiles(vbds: readonly VbdRecord[]): Promise<WritableFile[]> {
+    const held = await this.#deps.domains.vbds.gate.open(vbds, { isRoutine: true });
+    this.#files = held.map(({ path, link }) => ({ path, id: fileIdOf(link) }));
+    return held;
+  }
+
+  /** Says which file has been deleted or replaced, so that its path lacks the written blocks; undefined if none has. */
+  get displacement(): string | undefined {
+    const file = this.#files.find(({ path, id }) => fileIdOf(path) !== id);
+    return file && `another program has deleted or replaced ${file.path}`;
   }
 
   /** Per disk: its undo log. Empty while none is open. */

@@ -171,7 +171,7 @@ export class PointReception {
     const rearranged = await rearrangement?.prepare(beforeGrowth);
     const { vbds, created } = rearranged ?? (await prepareFiles(this.#deps, domain, beforeGrowth));
     const files = rearranged?.files ?? vbds;
-    this.#files = await this.#deps.domains.vbds.gate.open(files, { isRoutine: true });
+    this.#files = await edit.openFiles(files);
     // The file of a renamed disk still has the former name.
     const named = files.map((vbd, index) => ({ ...vbd, name: domain.vbds[index]!.name }));
     this.#writer.open(
@@ -456,9 +456,8 @@ export class PointReception {
 
   /** Fails the point if a replica file was deleted or replaced meanwhile. The next point then compares the disks. */
   async #refuseDisplaced(): Promise<void> {
-    const file = this.#files.find(({ isDisplaced }) => isDisplaced);
-    if (file === undefined) return;
-    const reason = `another program has deleted or replaced ${file.path}`;
+    const reason = this.#edit?.displacement;
+    if (reason === undefined) return;
     const error = new NodeError("PEER_REFUSED", { host: this.#deps.hostName, reason });
     await this.#failed(error);
     throw error;

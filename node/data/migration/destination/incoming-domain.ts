@@ -97,6 +97,7 @@ export class DomainReception {
   readonly #deps: IncomingDomainDeps;
   readonly #incoming: IncomingDomain;
   #choices: readonly SyncChoice[] = [];
+  #edit: CopyEdit | undefined;
   #copies: CopyAttachment | undefined;
   /** The checksum file of each disk. */
   #sumFiles: readonly SumFile[] = [];
@@ -147,7 +148,6 @@ export class DomainReception {
     const hypervisor = domains.hypervisor(domain.hypervisor);
     this.#choices = choices;
     makeDomainFolder(paths, domain.id);
-    const { gate } = domains.vbds;
     await forgetForeignPaths(this.#deps, domain.id);
     if (this.doubt === undefined) await this.#followRenames();
     const replaced =
@@ -155,6 +155,7 @@ export class DomainReception {
     const edit = await CopyEdit.open(this.#deps, domain.id);
     const { sums } = edit;
     this.sums = sums;
+    this.#edit = edit;
     await this.undo?.begin(edit);
     const keeping = this.doubt === undefined ? undefined : await this.#reasonToKeep(this.doubt);
     const vbds = await placeFiles(this.#deps, domain, { keeping });
@@ -179,7 +180,7 @@ export class DomainReception {
       vbds.map(({ path }) => path),
     );
     domains.vbds.noteFiles(this.#record(), vbds);
-    const held = await gate.open(vbds, { isRoutine: true });
+    const held = await edit.openFiles(vbds);
     this.#copies = CopyAttachment.overwriting(withFormats(domain, vbds), held, {
       sums: this.#sumFiles,
       arriving: (bytes) => this.#arriving(bytes),
@@ -252,9 +253,8 @@ export class DomainReception {
       await forgetNotes(metadata, { domain: domain.id, self, sinceMs: keptSinceMs ?? 0 });
     }
     if (keptSinceMs !== undefined) return;
-    const displaced = this.#copies?.displaced;
-    if (displaced !== undefined)
-      await this.undo?.giveUp(`another program has deleted or replaced ${displaced}`);
+    const displacement = this.#edit?.displacement;
+    if (displacement !== undefined) await this.undo?.giveUp(displacement);
     // Ask the records, because a restart of the daemon loses `undo`.
     if ((await presentPoint(metadata, { domain: domain.id, self }))?.whole !== undefined)
       return this.sums && this.undo?.noteLeft(this.sums);
@@ -268,7 +268,7 @@ export class DomainReception {
     }
     const isReplica =
       copies !== undefined &&
-      this.#copies?.displaced === undefined &&
+      displacement === undefined &&
       // A partly updated qcow2 image mixes old and new tables, so such a copy must never be adopted.
       qcow2Names(domain).length === 0 &&
       replica.generation > 0 &&
@@ -365,7 +365,8 @@ export class DomainReception {
 
   async #keepMissing(missing: readonly BlockBitmap[]): Promise<void> {
     await this.#closeBegun();
-    this.#refuseDisplaced();
+    const displacement = this.#edit?.displacement;
+    if (displacement !== undefined) throw new Error(displacement);
     if (this.#isOff) return this.#keepWhole(missing);
     const { paths, domains } = this.#deps;
     for (const [vbd, sums] of this.#sumFiles.entries()) sums.forget(missing[vbd]!);
@@ -397,12 +398,6 @@ export class DomainReception {
       throw new Error("the source tried to hand over a stopped VM before it had sent all blocks");
     await this.#copies!.flush();
     await this.#startGeneration();
-  }
-
-  /** Throws if a file that has received blocks was deleted or replaced: the VM would not see those blocks. */
-  #refuseDisplaced(): void {
-    const path = this.#copies?.displaced;
-    if (path !== undefined) throw new Error(`another program has deleted or replaced ${path}`);
   }
 
   async #closeBegun(): Promise<void> {
