@@ -1,14 +1,16 @@
 /**
  * One writer's change of this host's copy of a VM: a recovery point that arrives, or the pre-copy of a migration
  * (POINTS.md §22.3). Each writer has its own loop for the blocks.
+ *
+ *    open ──▶ mark, openFiles, openLogs ──▶ the writer's blocks ──▶ complete, or abandon
  */
 
-import { fileIdOf } from "../../../storage/files/held-file.ts";
+import { fileIdOf, type HeldFile } from "../../../storage/files/held-file.ts";
 import type { WritableFile } from "../../../storage/files/writable-file.ts";
 import type { SharedLog } from "../../../storage/logs/open-undo-logs.ts";
 import type { Commit } from "../../../storage/metadata/migration-journal.ts";
 import type { KeptPointsRecord } from "../../../storage/metadata/point-records.ts";
-import type { PointRecord, VbdRecord } from "../../../storage/metadata/records.ts";
+import type { DomainRecord, PointRecord, VbdRecord } from "../../../storage/metadata/records.ts";
 import type { DiskSums } from "../domains/disks/disk-sums.ts";
 import { type CopyStateDeps, receivingCommit } from "./copy-state.ts";
 import type { KeptPoints } from "./kept-points.ts";
@@ -49,7 +51,7 @@ export class CopyEdit {
     return new CopyEdit(deps, domain, await deps.domains.vbds.sums.editCopy(domain));
   }
 
-  /** The copy's record since `mark`. */
+  /** The copy's record, from `mark` until the edit has ended. */
   get record(): PointRecord | undefined {
     return this.#record;
   }
@@ -109,6 +111,33 @@ export class CopyEdit {
       await this.closeLogs();
       throw error;
     }
+  }
+
+  /**
+   * Ends the edit, because the copy has reached its new state. `store` makes that durable, unless a migration's journal
+   * has. If it fails, the edit can still be abandoned.
+   */
+  async complete(store?: () => Promise<void>): Promise<void> {
+    await this.closeLogs();
+    await store?.();
+    this.#record = undefined;
+  }
+
+  /**
+   * Ends an edit that has failed. Its files must be synced and closed. Stores their fingerprints, so that another
+   * program's write is noticed, and the next writer needs no comparison. Without this, the copy is left as after a kill.
+   */
+  async abandon(disks: Pick<DomainRecord, "id" | "vbds">, held?: readonly HeldFile[]): Promise<void> {
+    const { domains, metadata } = this.#deps;
+    await this.closeLogs();
+    const record = this.#record;
+    this.#record = undefined;
+    if (record?.arriving === undefined) return;
+    const vbds = await domains.vbds.identify(disks, held);
+    const left = vbds.flatMap(({ identity }) => (identity === undefined ? [] : [identity]));
+    if (left.length < vbds.length) return;
+    const point = { ...record, arriving: { ...record.arriving, left } };
+    await metadata.journal.commit({ point, sums: await this.sums.atRest(vbds) });
   }
 
   /** Keeps their files. Idempotent. */

@@ -285,7 +285,8 @@ export class PointReception {
     try {
       const isDurable = await this.#flushInterrupted();
       await this.#writer.close().finally(() => this.#edit?.closeLogs());
-      if (isDurable) await this.#noteLeft();
+      if (isDurable && this.#arriving !== undefined)
+        await this.#edit!.abandon(this.#rearrangement?.former ?? this.#begin.domain, this.#files);
     } finally {
       if (this.#files.length > 0) await this.#deps.domains.vbds.gate.settle(this.#begin.domain.id);
       for (const file of this.#files) file.close();
@@ -308,20 +309,6 @@ export class PointReception {
       this.#deps.log.warn("a replica could not be synced; the next point compares it", { domain, error });
       return false;
     }
-  }
-
-  /**
-   * If the point was interrupted, stores the files' identities, so that the next session notices any change to them.
-   */
-  async #noteLeft(): Promise<void> {
-    const arriving = this.#arriving;
-    if (arriving?.arriving === undefined) return;
-    const { domains, metadata } = this.#deps;
-    const vbds = await domains.vbds.identify(this.#rearrangement?.former ?? this.#begin.domain, this.#files);
-    const left = vbds.flatMap(({ identity }) => (identity === undefined ? [] : [identity]));
-    if (left.length < vbds.length) return;
-    const point = { ...arriving, arriving: { ...arriving.arriving, left } };
-    await metadata.journal.commit({ point, sums: await this.#edit?.sums.atRest(vbds) });
   }
 
   /** Throws PEER_REFUSED while a migration in the journal may still change the VM's owner. */
@@ -480,31 +467,36 @@ export class PointReception {
     await this.#refuseDisplaced();
     const changed = this.#writer.changed;
     await this.#writer.close();
-    await this.#edit!.closeLogs();
     const point = { generation, number, atMs };
     const whole = { generation: generation - 1, point };
     const record = { source: this.#channel.peer, state: stateAt(this.#state, point), whole };
     const newest: HeldState = { ...whole, atMs, ...(this.#isFrozen && { isFrozen: true }) };
-    if (this.#rearrangement === undefined) {
-      if (from !== undefined) await beforeWhole?.(domain.id, { from, to: point, changed });
-      const logs = changed.map(({ population }, vbd) => ({
-        vbd: domain.vbds[vbd]!.name,
-        blocks: population,
-      }));
-      const step = { newest, undo: arriving.undo, logs, keep: this.#keep };
-      const changes = await wholeCommit(this.#deps, domain, record, this.#files);
-      await kept.advance(domain.id, { ...changes, sums: await this.#edit?.sums.atRest(changes.vbds) }, step);
-    } else {
-      await this.#rearrangement.complete(
-        {
-          ...(await wholeCommit(this.#deps, { ...domain, vbds: [] }, record)),
-          domain: this.#recordOf(domain, this.#rearrangement.former),
-          keptPoints: { domain: domain.id, keep: this.#keep ?? 1, newest, older: [] },
-        },
-        this.#files,
-        this.#edit!.sums,
-      );
-    }
+    await this.#edit!.complete(async () => {
+      if (this.#rearrangement === undefined) {
+        if (from !== undefined) await beforeWhole?.(domain.id, { from, to: point, changed });
+        const logs = changed.map(({ population }, vbd) => ({
+          vbd: domain.vbds[vbd]!.name,
+          blocks: population,
+        }));
+        const step = { newest, undo: arriving.undo, logs, keep: this.#keep };
+        const changes = await wholeCommit(this.#deps, domain, record, this.#files);
+        await kept.advance(
+          domain.id,
+          { ...changes, sums: await this.#edit?.sums.atRest(changes.vbds) },
+          step,
+        );
+      } else {
+        await this.#rearrangement.complete(
+          {
+            ...(await wholeCommit(this.#deps, { ...domain, vbds: [] }, record)),
+            domain: this.#recordOf(domain, this.#rearrangement.former),
+            keptPoints: { domain: domain.id, keep: this.#keep ?? 1, newest, older: [] },
+          },
+          this.#files,
+          this.#edit!.sums,
+        );
+      }
+    });
     this.#arriving = undefined;
     this.isWhole = true;
     await faults.point("destination-point-whole");

@@ -18,7 +18,6 @@ import { ownCopy } from "../../../storage/metadata/own-copy.ts";
 import { presentPoint } from "../../../storage/metadata/point-repository.ts";
 import type { DomainRecord, PointRecord, VbdRecord } from "../../../storage/metadata/records.ts";
 import { NodeError } from "../../errors/errors.ts";
-import type { DiskSums } from "../domains/disks/disk-sums.ts";
 import type { ReceptionRoom } from "../transfer/reception-room.ts";
 import type { CopyEdit } from "./copy-edit.ts";
 import { haveSameVbds } from "./copy-files.ts";
@@ -209,19 +208,9 @@ export class PrecopyUndo {
     await this.#edit?.closeLogs();
   }
 
-  /**
-   * Call this when the migration has failed, and has flushed and closed the files. Stores their identities, so that
-   * another program's write is noticed, and the next point or migration needs no comparison.
-   */
-  async noteLeft(sums: DiskSums): Promise<void> {
-    const { domains, metadata } = this.#deps;
-    const record = this.#edit?.record;
-    if (record?.arriving === undefined || !this.keepsPoint) return;
-    const { id, vbds: disks } = this.#replica.known;
-    const vbds = await domains.vbds.identify({ id, vbds: disks });
-    const left = vbds.flatMap(({ identity }) => (identity === undefined ? [] : [identity]));
-    if (left.length < vbds.length) return;
-    const point = { ...record, arriving: { ...record.arriving, left } };
-    await metadata.journal.commit({ point, sums: await sums.atRest(vbds) });
+  /** Call this when the migration has failed, and has flushed and closed the files. */
+  async abandon(): Promise<void> {
+    const { id, vbds } = this.#replica.known;
+    if (this.keepsPoint) await this.#edit?.abandon({ id, vbds });
   }
 }

@@ -257,7 +257,7 @@ export class DomainReception {
     if (displacement !== undefined) await this.undo?.giveUp(displacement);
     // Ask the records, because a restart of the daemon loses `undo`.
     if ((await presentPoint(metadata, { domain: domain.id, self }))?.whole !== undefined)
-      return this.sums && this.undo?.noteLeft(this.sums);
+      return this.undo?.abandon();
     const replica = await metadata.replicas.get(domain.id, self);
     if (replica === undefined) return;
     const updatedAt = clock.wallMs();
@@ -459,6 +459,7 @@ export class DomainReception {
     const { domains, metadata } = this.#deps;
     const { domain } = this.#incoming;
     await copies?.close();
+    await this.#edit?.complete();
     if (this.#isOff) {
       // Store the files' identity, so that the next start or migration notices changes by other programs.
       await metadata.journal.commit({ vbds: await domains.vbds.identify(domain) });
