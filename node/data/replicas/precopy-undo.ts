@@ -26,7 +26,11 @@ import { type CopyStateDeps, exactState, hasAllFiles, stateFrom, type WholeState
 import { foreignWriteOf } from "./foreign-writes.ts";
 import type { KeptPoints } from "./kept-points.ts";
 
-export type PrecopyUndoDeps = CopyStateDeps & { kept: KeptPoints; room: Pick<ReceptionRoom, "meter"> };
+export type PrecopyUndoDeps = CopyStateDeps & {
+  kept: KeptPoints;
+  room: Pick<ReceptionRoom, "meter" | "demand">;
+  hostName: string;
+};
 
 /** The replica as the migration has found it. `point` is the record for the time in which the migration writes. */
 type Replica = {
@@ -68,6 +72,8 @@ export async function isWorthContinuing(deps: PrecopyUndoDeps, domain: string): 
 export class PrecopyUndo {
   /** Called when the point is given up. */
   onLost: (lost: PointsLost) => void = () => {};
+  /** The operator lets the point go if its undo logs have no room. Otherwise the migration fails then. */
+  mayDropPoint = false;
   readonly #deps: PrecopyUndoDeps;
   readonly #replica: Replica;
   readonly #name: string;
@@ -137,7 +143,7 @@ export class PrecopyUndo {
         vbds.map((vbd) => fileOf(vbd.name) && vbd),
       );
     } catch (error) {
-      await this.giveUp(`its undo log cannot be created: ${messageOf(error)}`);
+      await this.#withoutLog(`its undo log cannot be created: ${messageOf(error)}`);
       return undefined;
     }
     const sized = known.vbds.map((vbd) => {
@@ -149,7 +155,7 @@ export class PrecopyUndo {
 
   /**
    * Resolves when these blocks may be overwritten: their old contents are durable in the undo log, or the point was given
-   * up, because a replica must never block a migration (architecture.md rule 7).
+   * up. Throws POINTS_KEPT.
    */
   async save(vbd: VbdIndex, store: BlockStore, runs: readonly BlockRun[]): Promise<void> {
     const log = this.#edit?.logs[vbd]?.log;
@@ -158,15 +164,34 @@ export class PrecopyUndo {
     const unsaved = runs.filter((run) => !log.has(run));
     if (unsaved.length === 0) return;
     const bytes = unsaved.reduce((sum, { count }) => sum + count * BLOCK_SIZE_BYTES, 0);
-    if (!this.#meter.take(bytes)) return this.giveUp("there is no space for its undo log");
+    if (!this.#meter.take(bytes) && !(await this.#hasMadeRoom(bytes)))
+      return this.#withoutLog("there is no space for its undo log");
+    if (!this.keepsPoint) return this.#givingUp;
     const saving = log.save(store, unsaved).finally(() => this.#saving.delete(saving));
     this.#saving.add(saving);
     await saving.catch((error: unknown) =>
-      this.giveUp(`its undo log cannot be written: ${messageOf(error)}`),
+      this.#withoutLog(`its undo log cannot be written: ${messageOf(error)}`),
     );
   }
 
-  /** Gives the point up if `error` is DESTINATION_FULL, and the undo logs take the space that is lacking. */
+  /** Deletes files that this host can do without. Returns whether `bytes` fit now. */
+  #hasMadeRoom(bytes: number): Promise<boolean> {
+    const { room, paths } = this.#deps;
+    return room.demand(bytes, { folder: paths.domainFolder(this.#replica.known.id) }).then(
+      () => true,
+      () => false,
+    );
+  }
+
+  /** Throws POINTS_KEPT, unless the operator lets the point go. */
+  async #withoutLog(reason: string): Promise<void> {
+    if (this.mayDropPoint || !this.keepsPoint) return this.giveUp(reason);
+    const { known, point } = this.#replica;
+    const what = `point ${nameOfState(point.whole)}`;
+    throw new NodeError("POINTS_KEPT", { domain: known.name, host: this.#deps.hostName, what, reason });
+  }
+
+  /** Like `#withoutLog`, if `error` is DESTINATION_FULL, and the undo logs take the space that is lacking. */
   async giveWay(error: unknown): Promise<boolean> {
     if (!(error instanceof NodeError) || error.code !== "DESTINATION_FULL" || !this.keepsPoint) return false;
     const { neededBytes = 0, freeBytes = 0, reservedBytes = 0 } = error.detail as Record<string, number>;
@@ -176,7 +201,7 @@ export class PrecopyUndo {
       if (isPresent(log) && statSync(log).dev === statSync(path).dev) freedBytes += occupiedBytes(log);
     }
     if (freeBytes + freedBytes < neededBytes + reservedBytes) return false;
-    await this.giveUp("the migration needs the space of its undo log");
+    await this.#withoutLog("the migration needs the space of its undo log");
     return true;
   }
 

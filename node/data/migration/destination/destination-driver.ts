@@ -24,6 +24,7 @@ import type {
 } from "../../../../protocol/messages.ts";
 import type { Generation } from "../../../../protocol/units.ts";
 import { isDiskFull, spaceLimitOf } from "../../../../storage/errors.ts";
+import { refusalOf } from "../../../errors/peer-words.ts";
 import { whyNoSpace } from "../../../system/space-limit.ts";
 import { presentAbilities } from "../../transfer/packing/packer.ts";
 import { MachineDriver } from "../machine-driver.ts";
@@ -422,6 +423,7 @@ export class DestinationDriver {
     const { code = "DESTINATION_FAILED" } = error as { code?: string };
     const reason = reasonOf(error);
     this.#deps.log.error("a step of the migration failed", { source: this.context.source, code, reason });
+    if (code === "POINTS_KEPT") return { type: "failed", ...refusalOf(error) };
     if (!isDiskFull(error)) return { type: "failed", code, reason };
     const full = error instanceof RecordRefused ? reason : "no space is left for the blocks that arrive";
     return { type: "failed", code: "DESTINATION_FULL", reason: limitReached(error) ?? full };

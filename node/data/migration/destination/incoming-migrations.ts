@@ -433,6 +433,7 @@ export class IncomingMigrations {
       if (found.doubt === undefined) await points.keepIfLost(domain.id, { owner: source, generation });
       const pointsLost = incoming.mayDropPoints ? undefined : await points.setAside(domain.id, signal);
       reception.undo = found.doubt === undefined ? await points.precopyUndo(domain) : undefined;
+      if (reception.undo !== undefined) reception.undo.mayDropPoint = incoming.mayDropPoints === true;
       return {
         copies: found.copies,
         ...(point && found.doubt === undefined && { point }),

@@ -53,7 +53,7 @@ function undoLogsOn({ parts }: RunningHost, id: string): string[] {
 }
 
 /** Runs a migration that beta gives up after pre-copy, as when its hypervisor cannot build the VM. */
-async function failMigration({ alpha, beta, id }: Stage): Promise<void> {
+async function failMigration({ alpha, beta, id }: Stage, options = {}): Promise<void> {
   const { hypervisor } = beta;
   const { migrateIn } = hypervisor;
   const hasArrived = async (): Promise<boolean> => (await beta.disk(id)).equals(await alpha.disk(id));
@@ -61,7 +61,7 @@ async function failMigration({ alpha, beta, id }: Stage): Promise<void> {
     await expect.poll(hasArrived, { interval: 5 }).toBe(true);
     throw new Error("no such device");
   };
-  await expect(alpha.migrate(id, beta)).rejects.toMatchObject({ code: "MIGRATION_FAILED" });
+  await expect(alpha.migrate(id, beta, options)).rejects.toMatchObject({ code: "MIGRATION_FAILED" });
   await expect.poll(() => beta.parts.metadata.journal.list(), { interval: 5 }).toEqual([]);
   hypervisor.migrateIn = migrateIn;
 }
@@ -233,11 +233,16 @@ test("a waiting guest whose disks lack blocks is ended, and the VM boots from th
   expect(await booted.promise).toEqual(AT_POINT);
 });
 
-test("without space for the undo log the migration goes on, and names the point that it overwrites", async () => {
+test("without space for the undo log a migration fails, unless it may drop the point", async () => {
   const { alpha, beta, id } = await replicated();
   beta.process.limits.freeBytesMin = Number.MAX_SAFE_INTEGER;
   beta.parts.room.refuse = async () => undefined;
-  const { pointsLost } = await alpha.migrate(id, beta);
+  await expect(alpha.migrate(id, beta)).rejects.toThrow(
+    /point 1\.1.*`sojourn migrate web beta --drop-points`/,
+  );
+  await expect.poll(() => beta.parts.metadata.journal.list(), { interval: 5 }).toEqual([]);
+  expect([await pointsOn(beta, id), await firstBytes(beta, id)]).toEqual([["1.1"], AT_POINT]);
+  const { pointsLost } = await alpha.migrate(id, beta, { dropPoints: true });
   expect(pointsLost).toEqual({ points: ["1.1"], reason: "there is no space for its undo log" });
   expect(await firstBytes(beta, id)).toEqual(LATER);
 });
@@ -248,7 +253,7 @@ test("the source forgets a point that a failed migration has overwritten, and se
   const { limits } = beta.process;
   limits.freeBytesMin = Number.MAX_SAFE_INTEGER;
   beta.parts.room.refuse = async () => undefined;
-  await failMigration(stage);
+  await failMigration(stage, { dropPoints: true });
   expect(await pointsOn(beta, id)).toEqual([]);
   await expect.poll(() => alpha.parts.replication.look(id)[0]).not.toHaveProperty("point");
   expect(await alpha.parts.metadata.replications.list(id)).not.toHaveProperty([0, "point"]);
