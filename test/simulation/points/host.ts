@@ -152,6 +152,7 @@ export class Host {
       room: new ReceptionRoom({ hostName: name, paths, limits: { freeBytesMin: 1, checkMemory: false } }),
       control: { doubtOfArrival: async () => undefined, isPointLost: async () => false },
       freezer: { refuseWithout: async () => undefined, around: () => Promise.reject(new Error("no agent")) },
+      keptMemory: { arrivalOf: () => ({}) },
       markKnownDamage: async () => undefined,
       link: { stallTimeoutMs: 3_600_000 },
       addressOf: async (host: string) => `/memory/${host}/p2p/${host}`,
@@ -160,7 +161,7 @@ export class Host {
     };
     const [points, replication] = [new IncomingPoints(deps), new Replication(deps)];
     this.reception = (incoming) => new DomainReception(deps as unknown as IncomingDomainDeps, incoming);
-    // No migration of this world gets past its pre-copy, or into the journal.
+    // The world itself takes the steps of a migration, and closes its disks.
     const migrations = {
       forsake: async () => undefined,
       takeUp: async () => undefined,
