@@ -105,6 +105,26 @@ describe.skipIf(!mayMount() || !existsSync("/dev/fuse") || !isInstalled(STORAGE_
       await alpha.write(files, { block: 4, byte: 8 });
     });
 
+    test("holds up only its own migration when the daemon starts, which ends afterwards", async () => {
+      const { alpha, beta } = hosts;
+      const handedOver = Promise.withResolvers<void>();
+      alpha.process.steps.on = () => {
+        if (alpha.parts.migrations.outgoing(files)?.state.phase !== "post-copy") return undefined;
+        handedOver.resolve();
+        return "kill";
+      };
+      alpha.migrate(files, beta).catch(() => undefined);
+      await handedOver.promise;
+      await alpha.kill();
+      await disk.hang({ secondsMax: 150 });
+      await alpha.start();
+      await alpha.protect(web, beta);
+      expect(alpha.parts.domains.jobs.isMoving(files)).toBe(true);
+      await resume();
+      await expect.poll(() => alpha.parts.metadata.journal.list()).toEqual([]);
+      expect((await beta.disk(files)).equals(Buffer.alloc(1 << 20, 1))).toBe(true);
+    });
+
     test("gets no synchronous call from reports and regular checks, so it may begin to hang at any moment", async () => {
       const { alpha } = hosts;
       const calls: string[] = [];
