@@ -99,11 +99,17 @@ async function backUp(client: ControlClient, request: Wish, options: BackupOptio
       return { ...(await toFolder(client, request, { ...options, folder })), folder };
     });
   }
-  const read = (work: Work): Promise<Backup> =>
-    reading(client, request, (served, signal) => {
-      warn(served.notes);
+  const read = async (work: Work): Promise<Backup> => {
+    let told: readonly string[] = [];
+    const backup = await reading(client, request, (served, signal) => {
+      told = served.notes ?? [];
+      warn(told);
       return work(served, signal);
     });
+    // The reads may have found damage.
+    warn(backup.notes?.filter((note) => !told.includes(note)));
+    return backup;
+  };
   // Without a command to run, we cannot know whether the disks were read. So do not record a backup.
   if (run === undefined) return void (await read(untilInterrupted(options)));
   return recorded(client, domain, async () => {
@@ -161,11 +167,11 @@ async function reading(
   const wasEnded = over.signal.aborted;
   // Ignore a failure of `end-backup`: `confirmed` rejects with the same error.
   await client.call("end-backup", { id }).catch(() => undefined);
-  await confirmed;
+  const { notes } = await confirmed;
   if (done.status === "rejected") throw done.reason;
   if (wasEnded)
     throw new NodeError("BACKUP_CUT_SHORT", { domain: backup.name, reason: "another program has ended it" });
-  return backup;
+  return { ...backup, ...(notes && { notes }) };
 }
 
 async function toFolder(

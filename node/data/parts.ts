@@ -6,6 +6,7 @@
 import { mkdirSync } from "node:fs";
 import { availableParallelism } from "node:os";
 import { dirname } from "node:path";
+import type { DomainRecord } from "../../storage/metadata/records.ts";
 import { ExportRegistry } from "../../storage/nbd/export-registry.ts";
 import { NbdServer } from "../../storage/nbd/server.ts";
 import type { NodeConfig } from "../config/config.ts";
@@ -55,6 +56,7 @@ import { StatusService } from "./services/status-service.ts";
 import type { Comparison, ComparisonGuard } from "./transfer/block-reader.ts";
 import { HostLanes } from "./transfer/lanes/host-lanes.ts";
 import { lanePolicy } from "./transfer/lanes/policy.ts";
+import type { LiveReading, ReadGuard, ReadGuardDeps } from "./transfer/read-guard.ts";
 import { ReceptionRoom } from "./transfer/reception-room.ts";
 import { VersionGate } from "./version-gate.ts";
 
@@ -101,7 +103,8 @@ type ControlPeers = Pick<ControlSide["peers"], "pointsOf"> & {
 
 /** All parts of the data process. Each of them takes such an object as its dependencies. */
 export type DataParts = HostDeps &
-  ControlPeers & {
+  ControlPeers &
+  Required<ReadGuardDeps> & {
     link: NodeConfig["migration"];
     freezer: Freezer;
     managedDisks: HostDomains["disks"];
@@ -239,6 +242,8 @@ function buildDomains(host: HostDeps): DataParts {
     freezer,
     domains,
     guardComparison: (comparison: Comparison): ComparisonGuard => checks.guardComparison(comparison),
+    guardReads: (reading: LiveReading): ReadGuard => checks.guardReads(reading),
+    writesAtRest: (domain: DomainRecord): Promise<LiveReading["written"]> => checks.writesAtRest(domain),
     tellDoubts: (domain: string, host: string): Promise<void> => checks.tellDoubts(domain, host),
     managedDisks: domains.disks,
     link: config.migration,

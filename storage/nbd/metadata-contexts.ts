@@ -14,6 +14,11 @@ export const BASE_ALLOCATION = "base:allocation";
  * point.
  */
 export const CHANGED_CONTEXT = "x-sojourn:changed";
+/**
+ * Another context of a backup's exports. The flags of a block that was read, and is damaged, are the checksum that it
+ * should have. All others have 0.
+ */
+export const DAMAGED_CONTEXT = "x-sojourn:damaged";
 
 /** Returns the name of the metadata context that reports which blocks were written since `generation`. */
 export function generationContextName(generation: number): string {

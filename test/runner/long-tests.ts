@@ -19,7 +19,7 @@ export const LONG_TESTS = [
   "test/node/data/{changes-only,own-storage}.test.ts",
   "test/node/data/migration/point-first.test.ts",
   "test/node/data/replication/{damaged-files,direct-points}.test.ts",
-  "test/node/data/check/{doubts,doubted-moves}.test.ts",
+  "test/node/data/check/{doubts,doubted-moves,checked-reads}.test.ts",
   "test/node/data/migration/destination/failed-migration.test.ts",
   "test/node/data/domains/disks/gate/destructive-steps.test.ts",
   "test/node/data/check/checks.test.ts",

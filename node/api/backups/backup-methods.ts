@@ -40,8 +40,12 @@ export function backupHandlers(deps: ApiDeps): Pick<ApiHandlers, Methods> {
           return backups.outcome(request.id);
         },
       });
-      if (reason === undefined) return backup;
-      throw new NodeError("BACKUP_CUT_SHORT", { domain: backup.name, reason });
+      if (reason !== undefined) throw new NodeError("BACKUP_CUT_SHORT", { domain: backup.name, reason });
+      // The backup's own reads may have found damage.
+      const found = await checks.doubted(domain);
+      if (found === undefined) return backup;
+      const others = notes.filter((note) => note !== doubted?.note);
+      return { ...backup, doubted: found.blocks, notes: [...others, found.note] };
     },
     "end-backup": async ({ id }) => {
       await deps.data().backups.end(id);

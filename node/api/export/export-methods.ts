@@ -13,12 +13,11 @@ export function exportHandlers(deps: ApiDeps): Pick<ApiHandlers, "export" | "imp
     export: async ({ domain: query, quiesce = false }, { emit }) => {
       const domain = await domainHere(deps, query);
       await deps.recovery.refuseOutdatedDisks(domain);
-      const doubted = await doubtNotes(deps, domain);
       const { seeding } = deps.data();
       const socket = await seeding.listen();
       emit({ socket });
       const exported = await seeding.export(socket, { domain, cluster: deps.cluster.id, quiesce });
-      const warning = [exported.warning ?? [], doubted].flat().join("; ");
+      const warning = [exported.warning ?? [], await doubtNotes(deps, domain)].flat().join("; ");
       return { ...exported, ...(warning !== "" && { warning }) };
     },
     import: async ({ file }, { emit }) => {

@@ -16,8 +16,8 @@ import { openFile } from "../../../storage/files/byte-file.ts";
 import { isPresent } from "../../../storage/files/missing.ts";
 import { NbdClient } from "../../../storage/nbd/client.ts";
 import { NBD_STATE_ZERO } from "../../../storage/nbd/constants.ts";
-import { BASE_ALLOCATION, CHANGED_CONTEXT } from "../../../storage/nbd/metadata-contexts.ts";
-import { sumsOf } from "../../../storage/sums/block-sum.ts";
+import { BASE_ALLOCATION, CHANGED_CONTEXT, DAMAGED_CONTEXT } from "../../../storage/nbd/metadata-contexts.ts";
+import { sumOf, sumsOf } from "../../../storage/sums/block-sum.ts";
 import { SumFile } from "../../../storage/sums/sum-file.ts";
 import { copyToFile, isCloned } from "../../data/attachment/copy-file.ts";
 import { type FileSums, formatOf } from "../../data/backup/backup-list.ts";
@@ -43,6 +43,9 @@ const WINDOW_BYTES = { mixed: 2 ** 30, uniform: 2 ** 32 - 2 ** 22 };
  * A disk that the daemon serves. `isIncremental`: the daemon marks what has changed since the image's recovery point.
  */
 export type ServedDisk = { socketPath: string; exportName: string; isIncremental: boolean };
+
+/** What reading a disk fills in: the new backup's checksums, and the blocks in doubt. */
+type Found = { sums: SumFile; doubted: DoubtedBlock[] };
 
 /** `scrubbed` is undefined for an image without checksums. `asidePath`, `doubted`: see `ImageUpdate`. */
 type Former = { scrubbed: Scrubbed | undefined; asidePath: string; doubted: readonly DoubtedBlock[] };
@@ -81,32 +84,36 @@ export class FolderImage {
     await this.removeTemporary();
     const found = lstatSync(this.#path, { throwIfNoEntry: false });
     const whole = { offset: 0, length: this.#shape.sizeBytes };
-    const contexts = [BASE_ALLOCATION, CHANGED_CONTEXT];
+    const contexts = [BASE_ALLOCATION, CHANGED_CONTEXT, DAMAGED_CONTEXT];
     const disk = await NbdClient.connect({ unixPath: socketPath }, { exportName, contexts });
     const sums = SumFile.create(sumFilesOf(this.#path)[1], { sizeBytes: whole.length, isZero: true });
+    const doubted = [...former.doubted];
     try {
       if (found === undefined || found.size > whole.length) {
-        const readBytes = await this.#readNew(disk, whole, sums);
-        return { readBytes, conflicts: [], ...(await sealed(sums, former.doubted)) };
+        const readBytes = await this.#readNew(disk, whole, { sums, doubted });
+        return { readBytes, conflicts: [], ...(await sealed(sums, doubted)) };
       }
       this.how = "changes";
       const marks = isIncremental ? await statusOf(disk, CHANGED_CONTEXT, whole) : [{ ...whole, flags: 1 }];
       const written = marks.filter(({ flags }) => flags !== 0);
-      const read = await closing((later) => this.#readChanges(disk, { ...former, written, sums }, later));
-      return { ...read, ...(await sealed(sums, former.doubted)) };
+      const read = await closing((later) =>
+        this.#readChanges(disk, { ...former, doubted, written, sums }, later),
+      );
+      return { ...read, ...(await sealed(sums, doubted)) };
     } finally {
       disk.destroy();
       await sums.close();
     }
   }
 
-  async #readNew(disk: NbdClient, whole: ByteRange, sums: SumFile): Promise<number> {
+  async #readNew(disk: NbdClient, whole: ByteRange, { sums, doubted }: Found): Promise<number> {
     const image = await createImage(this.#newPath, this.#shape);
     let bytes = 0;
     try {
       for (const part of await allocationOf(disk, whole)) {
         for (const { offset, length } of part.isZero ? [] : piecesOf(part)) {
-          const contents = await disk.read(offset, length);
+          const { contents, damaged } = await readPiece(disk, { offset, length });
+          doubted.push(...damaged);
           sums.set(offset / BLOCK_SIZE_BYTES, sumsOf(contents));
           await writeSparse(image, { offset, contents }, this.#take);
           bytes += length;
@@ -129,7 +136,7 @@ export class FolderImage {
       doubted,
       written,
       sums,
-    }: Former & { written: readonly ByteRange[]; sums: SumFile },
+    }: Omit<Former, "doubted"> & Found & { written: readonly ByteRange[] },
     later: CloseLater,
   ): Promise<Read> {
     const image = later(readImage(this.#path, this.#shape.sizeBytes));
@@ -145,10 +152,13 @@ export class FolderImage {
     for (const range of update.wanted) {
       for (const part of await allocationOf(disk, range)) {
         if (part.isZero) await update.takeZeroes(part);
-        else
-          for (const piece of piecesOf(part))
-            await update.take(piece, await disk.read(piece.offset, piece.length));
-        if (!part.isZero) readBytes += part.length;
+        for (const piece of part.isZero ? [] : piecesOf(part)) {
+          const { contents, damaged } = await readPiece(disk, piece);
+          doubted.push(...damaged);
+          update.doubt(damaged);
+          await update.take(piece, contents);
+          readBytes += piece.length;
+        }
       }
     }
     return { readBytes, conflicts: await update.finish(), changesSha256: await changes.finish() };
@@ -264,6 +274,23 @@ async function sealed(
   return { seal: await sums.seal(), ...(doubted.length > 0 && { doubted }) };
 }
 
+/** Reads whole blocks. `damaged`: those in which the daemon has just found damage that it cannot mend. */
+async function readPiece(
+  disk: NbdClient,
+  piece: ByteRange,
+): Promise<{ contents: Buffer; damaged: DoubtedBlock[] }> {
+  const contents = await disk.read(piece.offset, piece.length);
+  const damaged: DoubtedBlock[] = [];
+  for (const part of await statusOf(disk, DAMAGED_CONTEXT, piece)) {
+    const end = part.offset + part.length;
+    for (let { offset } = part; part.flags !== 0 && offset < end; offset += BLOCK_SIZE_BYTES) {
+      const liveSum = sumOf(contents.subarray(offset - piece.offset).subarray(0, BLOCK_SIZE_BYTES));
+      damaged.push({ offset, liveSum, otherSum: part.flags });
+    }
+  }
+  return { contents, damaged };
+}
+
 async function statusOf(
   disk: NbdClient,
   context: string,
@@ -272,7 +299,9 @@ async function statusOf(
   const parts: (ByteRange & { flags: number })[] = [];
   let windowBytes = WINDOW_BYTES.mixed;
   for (let at = offset, end = offset + length; at < end; ) {
-    const extents = (await disk.blockStatus(at, Math.min(windowBytes, end - at))).get(context)!;
+    const answer = await disk.blockStatus(at, Math.min(windowBytes, end - at));
+    // A daemon of 0.6.0 that has not been restarted yet lacks `DAMAGED_CONTEXT`.
+    const extents = answer.get(context) ?? [{ length: end - at, flags: 0 }];
     windowBytes = extents.length === 1 ? WINDOW_BYTES.uniform : WINDOW_BYTES.mixed;
     for (const extent of extents) {
       parts.push({ offset: at, length: extent.length, flags: extent.flags });

@@ -47,7 +47,7 @@ export class ImageUpdate {
   readonly #written: BlockBitmap;
   readonly #damaged: BlockBitmap;
   readonly #conflicts: BlockBitmap;
-  readonly #doubted: Map<BlockIndex, DoubtedBlock[]>;
+  readonly #doubted = new Map<BlockIndex, DoubtedBlock[]>();
   /** The blocks in doubt that keep the image's version, with their sums. */
   readonly #spared = new Map<BlockIndex, number>();
   #aside: ChangesWriter | undefined;
@@ -55,7 +55,7 @@ export class ImageUpdate {
   readonly wanted: ByteRange[];
 
   constructor(parts: Parts, { doubted, written, damaged, former }: Known) {
-    this.#doubted = Map.groupBy(doubted, ({ offset }) => offset / BLOCK_SIZE_BYTES);
+    this.doubt(doubted);
     this.#parts = parts;
     this.#written = this.#blocksOf(written);
     this.#damaged = this.#blocksOf(damaged);
@@ -65,6 +65,14 @@ export class ImageUpdate {
     wanted.union(this.#damaged);
     wanted.union(parts.sums.unknown);
     this.wanted = this.#rangesOf(wanted);
+  }
+
+  /** Adds blocks in doubt. Call this before `take` gets them. */
+  doubt(blocks: readonly DoubtedBlock[]): void {
+    for (const doubted of blocks) {
+      const block = doubted.offset / BLOCK_SIZE_BYTES;
+      this.#doubted.set(block, [...(this.#doubted.get(block) ?? []), doubted]);
+    }
   }
 
   /** Compares a piece read from the VM with the image, and records the differences. */

@@ -191,6 +191,8 @@ export interface Attachment extends Copies {
    * this host.
    */
   written(): readonly BlockBitmap[];
+  /** One disk's set of `written`, without a copy. Callers must not change it. Absent if the writes are not known. */
+  writtenOf?(vbd: VbdIndex): BlockBitmap | undefined;
   /**
    * Per disk: why the record of its written blocks cannot be trusted; undefined if it can. After a restart of the
    * daemon the reason is lost, but every block still counts as written.

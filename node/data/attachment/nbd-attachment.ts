@@ -329,6 +329,10 @@ export class NbdAttachment implements Attachment {
     return this.#stacks.map(({ tracked }) => tracked.written.clone());
   }
 
+  writtenOf(vbd: VbdIndex): BlockBitmap {
+    return this.#stacks[vbd]!.tracked.written;
+  }
+
   untrusted(): readonly (string | undefined)[] {
     return this.#stacks.map(({ untrusted }) => untrusted);
   }

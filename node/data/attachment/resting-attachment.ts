@@ -41,6 +41,10 @@ export class RestingAttachment extends FencedAttachment {
     return this.#writes.map(({ written }) => written.clone());
   }
 
+  writtenOf(vbd: number): BlockBitmap {
+    return this.#writes[vbd]!.written;
+  }
+
   override untrusted(): readonly (string | undefined)[] {
     return this.#writes.map(({ untrusted }) => untrusted);
   }

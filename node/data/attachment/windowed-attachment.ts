@@ -181,8 +181,14 @@ export abstract class WindowedAttachment implements Attachment {
     return this.exclusive(() => this.window().distrustChanged());
   }
 
-  whileBooting(boot: () => Promise<void>): Promise<void> {
-    return this.window().whileBooting(boot);
+  async whileBooting(boot: () => Promise<void>): Promise<void> {
+    // Keep the guest on our exports meanwhile: its direct writes would look like another program's.
+    this.#readers += 1;
+    try {
+      await this.window().whileBooting(boot);
+    } finally {
+      this.#readers -= 1;
+    }
   }
 
   get witnesses(): readonly WriteWitness[] {
@@ -474,6 +480,10 @@ export abstract class WindowedAttachment implements Attachment {
   written(): readonly BlockBitmap[] {
     if (this.#mode.kind === "window") return this.#mode.window.written();
     return this.#mode.native.written.map((bitmap) => bitmap.clone());
+  }
+
+  writtenOf(vbd: VbdIndex): BlockBitmap | undefined {
+    return this.#mode.kind === "window" ? this.#mode.window.writtenOf(vbd) : this.#mode.native.written[vbd];
   }
 
   untrusted(): readonly (string | undefined)[] {

@@ -15,7 +15,11 @@ import { hasMigration } from "../../../storage/metadata/journal-queries.ts";
 import type { Metadata } from "../../../storage/metadata/metadata.ts";
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
 import { ExportRegistry } from "../../../storage/nbd/export-registry.ts";
-import { CHANGED_CONTEXT } from "../../../storage/nbd/metadata-contexts.ts";
+import {
+  CHANGED_CONTEXT,
+  DAMAGED_CONTEXT,
+  type StatusExtent,
+} from "../../../storage/nbd/metadata-contexts.ts";
 import { NbdServer } from "../../../storage/nbd/server.ts";
 import { NodeError } from "../../errors/errors.ts";
 import { HypervisorError } from "../../hypervisors/errors.ts";
@@ -230,7 +234,13 @@ export class Backups implements BackupSide {
         listed: true,
         store: new WatchedStore(store, (error) => void backup.end(messageOf(error))),
         description: `disk ${name} of ${instant.domain.name}, point ${instant.name}`,
-        contexts: () => [{ name: CHANGED_CONTEXT, extentsOf }],
+        contexts: () => [
+          { name: CHANGED_CONTEXT, extentsOf },
+          {
+            name: DAMAGED_CONTEXT,
+            extentsOf: (offset, length) => damagedExtents(instant.unmended?.(vbd), { offset, length }),
+          },
+        ],
       });
     }
     const server = new NbdServer({ exports });
@@ -251,6 +261,24 @@ function notQuiesced({ domain, name, notFrozen }: DiskSnapshot): NodeError {
     reason: `this replica's point ${name} was taken without a freeze`,
     remedy: "back up on the VM's own host, or give `sojourn protect` the option --quiesce",
   });
+}
+
+/** `sums`: the checksum that each damaged block should have. */
+function* damagedExtents(
+  sums: ReadonlyMap<number, number> = new Map(),
+  { offset, length }: { offset: number; length: number },
+): Generator<StatusExtent> {
+  let at = offset;
+  for (const [block, flags] of [...sums].sort(([a], [b]) => a - b)) {
+    const [from, to] = [Math.max(at, block * BLOCK_SIZE_BYTES), (block + 1) * BLOCK_SIZE_BYTES];
+    if (to <= at) continue;
+    yield* [
+      { length: from - at, flags: 0 },
+      { length: to - from, flags },
+    ];
+    at = to;
+  }
+  yield { length: offset + length - at, flags: 0 };
 }
 
 /**

@@ -6,8 +6,9 @@ import { blockCountOf } from "../../../protocol/units.ts";
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
 import { runningDisks, type StoppedDeps, stoppedDisks } from "../snapshot/disks.ts";
-import { type Snapshot, type SnapshotDeps, takeSnapshot } from "../snapshot/take.ts";
+import { guardOf, type Snapshot, type SnapshotDeps, takeSnapshot } from "../snapshot/take.ts";
 import { WriteTracking } from "../snapshot/write-tracking.ts";
+import type { ReadGuard } from "../transfer/read-guard.ts";
 import { MARKS_MAX } from "./backup-marks.ts";
 import type { DiskSnapshot, SnapshotRequest } from "./disk-snapshot.ts";
 
@@ -34,18 +35,20 @@ export function snapshotRunning(
     const attachment = deps.domains.vbds.attachment(domain.id);
     if (attachment?.points === undefined) throw new Error("the VM's disks are not open");
     const disks = runningDisks(attachment);
-    return disks.hold(async () => {
+    const guard = guardOf(deps, disks, { domain });
+    const held = disks.hold(async () => {
       const marked: Marked = { name: "" };
       const snapshot = await takeSnapshot(deps, disks, {
         domain,
         quiesce: true,
+        guard,
         atInstant: (atMs) => void Object.assign(marked, mark(disks.writes, nameAt(atMs), request.since)),
       });
       try {
         signal.throwIfAborted();
         signal.addEventListener("abort", () => void request.onEnd(messageOf(signal.reason)), { once: true });
         taken.resolve({
-          ...contentsOf(snapshot, domain),
+          ...contentsOf(snapshot, domain, guard),
           ...marked,
           isFrozen: snapshot.isFrozen,
           ...(snapshot.notFrozen !== undefined && { notFrozen: snapshot.notFrozen }),
@@ -57,6 +60,7 @@ export function snapshotRunning(
         await snapshot.end();
       }
     });
+    return held.finally(() => guard?.close());
   });
   const returned: Promise<void> = lent.catch(taken.reject);
   return taken.promise;
@@ -72,18 +76,23 @@ export async function snapshotStopped(
   { since }: Pick<SnapshotRequest, "since"> = {},
 ): Promise<DiskSnapshot> {
   const { vbds } = deps.domains;
-  const disks = await stoppedDisks(deps.domains, domain, { checksEachRead: true });
+  const disks = await stoppedDisks(deps.domains, domain, {
+    checksEachRead: true,
+    writes: () => deps.writesAtRest?.(domain),
+  });
+  const guard = guardOf(deps, disks, { domain });
+  const close = async (): Promise<void> => void (await Promise.all([guard?.close(), disks.close()]));
   try {
     // Judge the files only now, so that each write either voids the marks or fails the reads.
     const closed = await vbds.closedWrites.atRest(domain, await vbds.vbdsOf(domain));
     const writes = WriteTracking.of(closed, () =>
       domain.vbds.map(({ sizeBytes }) => blockCountOf(sizeBytes)),
     );
-    const snapshot = await takeSnapshot(deps, disks, { domain });
+    const snapshot = await takeSnapshot(deps, disks, { domain, guard });
     const marked = mark(writes, nameAt(snapshot.atMs), since);
-    return { ...contentsOf(snapshot, domain), ...marked, close: () => disks.close() };
+    return { ...contentsOf(snapshot, domain, guard), ...marked, close };
   } catch (error) {
-    await disks.close();
+    await close();
     throw error;
   }
 }
@@ -108,8 +117,10 @@ function mark(writes: WriteTracking, name: string, since: string | undefined): M
 function contentsOf(
   { atMs, stores }: Snapshot,
   domain: DomainRecord,
-): Pick<DiskSnapshot, "atMs" | "domain" | "vbds"> {
-  return { atMs, domain, vbds: domain.vbds.map(({ name }, vbd) => ({ name, store: stores[vbd]! })) };
+  guard: ReadGuard | undefined,
+): Pick<DiskSnapshot, "atMs" | "domain" | "vbds" | "unmended"> {
+  const vbds = domain.vbds.map(({ name }, vbd) => ({ name, store: stores[vbd]! }));
+  return { atMs, domain, vbds, ...(guard && { unmended: (vbd) => guard.unmended(vbd) }) };
 }
 
 const NAME = /^\d{8}T\d{6}-/;

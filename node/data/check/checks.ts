@@ -1,10 +1,12 @@
 /** Checks and mends stored copies (CHECKS.md). Each host checks its own; any host can ask all of them to do so. */
 
+import type { BlockBitmap } from "../../../protocol/block-bitmap.ts";
 import { toType } from "../../../protocol/command-text.ts";
 import { messageOf } from "../../../protocol/errors.ts";
 import { layersOf } from "../../../protocol/layers.ts";
 import { isOffState } from "../../../protocol/travelling-state.ts";
 import { BLOCK_SIZE_BYTES } from "../../../protocol/units.ts";
+import type { DomainRecord } from "../../../storage/metadata/records.ts";
 import { untilAborted } from "../../../storage/turns.ts";
 import type { CheckSettings } from "../../config/check-settings.ts";
 import { doubtNote, placeOf, withoutRepeatedDoubts } from "../../contract/check-words.ts";
@@ -22,6 +24,7 @@ import type { Network } from "../../transport/network.ts";
 import type { DataDeps } from "../deps.ts";
 import { hangingDiskOf } from "../domains/disks/answering-disks.ts";
 import type { Comparison, ComparisonGuard } from "../transfer/block-reader.ts";
+import type { LiveReading, ReadGuard } from "../transfer/read-guard.ts";
 import { AcceptedBlocks } from "./accepted-blocks.ts";
 import { type AnswersDeps, checkAnswers } from "./check-answers.ts";
 import { answerChecks, CheckLinks, type LinksDeps } from "./check-links.ts";
@@ -29,6 +32,7 @@ import { CheckResults, emptyTally, isSameCopy } from "./check-results.ts";
 import { allRows, exposureOf, rowsOf, withMissingReplica } from "./check-rows.ts";
 import { CheckRuns, type Reach } from "./check-runs.ts";
 import { checkOnSchedule } from "./check-schedule.ts";
+import { CheckedReads } from "./checked-reads.ts";
 import { SoundBlocksGuard } from "./comparison-guard.ts";
 import { resolveConflicts } from "./conflicts.ts";
 import { DoubtSharing } from "./doubt-sharing.ts";
@@ -36,6 +40,7 @@ import { Doubts } from "./doubts.ts";
 import { copiesOnHost, layersCopy, liveDisksOf } from "./host-copies.ts";
 import { markKnownDamage, type SummedDisk } from "./known-damage.ts";
 import { acceptDamaged } from "./live-check.ts";
+import { LiveWrites } from "./live-writes.ts";
 import { fetchMatching } from "./matching-blocks.ts";
 import { findingsOfDoubts, openDoubts } from "./open-doubts.ts";
 import { type Answers, DOUBTS_PROTOCOL } from "./requests.ts";
@@ -271,6 +276,23 @@ export class Checks implements CheckSide {
       comparison,
       this.#reach(comparison.domain.id, this.#stopping.signal),
     );
+  }
+
+  guardReads(reading: LiveReading): ReadGuard {
+    return new CheckedReads(this.#deps, reading, this.#reach(reading.domain.id, this.#stopping.signal));
+  }
+
+  /** See `ReadGuardDeps`. */
+  async writesAtRest(record: DomainRecord): Promise<LiveReading["written"]> {
+    const sets: (BlockBitmap | undefined)[] = [];
+    for (const [vbd, { blocks, unknownBlocks }] of (
+      await this.#deps.domains.vbds.sums.summary(record.id)
+    ).entries()) {
+      const writes = new LiveWrites(this.#deps, record, vbd);
+      const written = unknownBlocks < blocks ? await writes.ofGeneration({ isLocked: true }) : undefined;
+      sets.push(typeof written === "string" ? undefined : written);
+    }
+    return (vbd) => sets[vbd];
   }
 
   markKnownDamage(copy: SummedDisk): Promise<void> {

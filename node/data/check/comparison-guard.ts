@@ -15,12 +15,11 @@ import type { DataDeps } from "../deps.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
 import type { ComparedDigests, Comparison, ComparisonGuard } from "../transfer/block-reader.ts";
 import type { Reach } from "./check-runs.ts";
-import { type Doubts, damageDoubt } from "./doubts.ts";
+import { type Damage, type Doubts, damageDoubt } from "./doubts.ts";
 import { type KeepingDeps, keepBlocks } from "./kept-blocks.ts";
 import { fetchMatching } from "./matching-blocks.ts";
 
 type Deps = KeepingDeps & DataDeps<"log"> & { domains: HostDomains; doubts: Doubts };
-type Damage = { block: BlockIndex; sum: number; liveSum: number };
 
 export class SoundBlocksGuard implements ComparisonGuard {
   readonly #deps: Deps;

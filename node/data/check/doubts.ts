@@ -15,6 +15,9 @@ import { DOUBTS_MAX, Doubt } from "./requests.ts";
 const DoubtList = z.object({ owner: z.string().optional(), doubts: z.array(Doubt).readonly() });
 export type DoubtList = z.infer<typeof DoubtList>;
 
+/** A damaged block. `sum`: its stored checksum. `liveSum`: the checksum of the data just read. */
+export type Damage = { block: BlockIndex; sum: number; liveSum: number };
+
 type Lists = Record<string, DoubtList>;
 
 type Stay = { id: string; generation: Generation };
@@ -52,6 +55,11 @@ export class Doubts {
       this.of(domain).filter((doubt) => doubt.disk === disk),
       ({ block }) => block,
     );
+  }
+
+  /** True if the VM's list has, or can take, all these doubts. */
+  hasRoom(domain: string, doubts: readonly Doubt[]): boolean {
+    return new Set([...this.of(domain), ...doubts].map(keyOf)).size <= DOUBTS_MAX;
   }
 
   /** Adds doubts that the VM's host may not know yet. */
@@ -106,15 +114,16 @@ export class Doubts {
  * proven, because they have arrived on another host since.
  */
 export function joined(known: readonly Doubt[] = [], added: readonly Doubt[]): Doubt[] {
-  const same = Map.groupBy(
-    [...known, ...added],
-    ({ disk, block, liveSum, otherSum }) => `${disk} ${block} ${liveSum} ${otherSum}`,
-  );
+  const same = Map.groupBy([...known, ...added], keyOf);
   return [...same.values()]
     .map(([first, ...later]) =>
       !first!.isKept && later.some(({ isKept }) => isKept) ? { ...first!, isKept: true } : first!,
     )
     .slice(0, DOUBTS_MAX);
+}
+
+function keyOf({ disk, block, liveSum, otherSum }: Doubt): string {
+  return `${disk} ${block} ${liveSum} ${otherSum}`;
 }
 
 /** Returns the doubt about a live block that differs from its own checksum, `otherSum`. */

@@ -18,7 +18,7 @@ import { runningDisks } from "../snapshot/disks.ts";
 import { wait } from "../transfer/stall-watch.ts";
 import { addNote, type CheckResults } from "./check-results.ts";
 import { countAsWritten, putBack, withClosedDisks } from "./conflicts.ts";
-import { damageDoubt } from "./doubts.ts";
+import { type Damage, damageDoubt } from "./doubts.ts";
 import { addFinding } from "./findings.ts";
 import { type KeepingDeps, type KeptBlock, keepBlocks } from "./kept-blocks.ts";
 import { type LiveDeps, LiveWrites } from "./live-writes.ts";
@@ -28,8 +28,6 @@ import type { Pass } from "./stored-copy.ts";
 
 export type LiveCheckDeps = LiveDeps & KeepingDeps & DataDeps<"self" | "log"> & { results: CheckResults };
 
-/** A damaged block. `sum`: its stored checksum. `liveSum`: the checksum of the data just read. */
-type Damage = { block: BlockIndex; sum: number; liveSum: number };
 /**
  * `overwritten`: the blocks that were marked as damaged, and that the guest has written since. `unread`: the marked blocks
  * of a disk whose writes are not known. They keep their marks.

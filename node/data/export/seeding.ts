@@ -19,7 +19,7 @@ import { type Freezer, freezeFailed } from "../quiesce/freezer.ts";
 import type { IncomingPoints } from "../replicas/incoming-points.ts";
 import { PointRefused } from "../replication/point-talk.ts";
 import type { Replication } from "../replication/replication.ts";
-import { runningDisks, type StoppedDeps, stoppedDisks } from "../snapshot/disks.ts";
+import { runningDisks, type StoppedDeps, type StoppedOptions, stoppedDisks } from "../snapshot/disks.ts";
 import type { ReceptionRoom } from "../transfer/reception-room.ts";
 import { type ExportDeps, ExportRun } from "./export-run.ts";
 import { importLayers, type PieceCursor } from "./file-layers.ts";
@@ -117,7 +117,9 @@ export class Seeding implements SeedingSide {
       const before = async (): Promise<void> => {
         number = await this.#deps.replication.nextNumber(id);
       };
-      const disks = isRunning ? runningDisks(attachment!) : await stoppedDisks(domains, domain);
+      const writes: StoppedOptions["writes"] = () =>
+        domains.promptly(domain, async () => this.#deps.writesAtRest?.(domain));
+      const disks = isRunning ? runningDisks(attachment!) : await stoppedDisks(domains, domain, { writes });
       const { atMs, notFrozen, ...snapshot } = await run
         .write(disks, { quiesce: true, before })
         .catch((error: unknown) => {

@@ -27,7 +27,7 @@ import type { HostDomains } from "../domains/host-domains.ts";
 import type { Freezer } from "../quiesce/freezer.ts";
 import { haveSameDisks } from "../replicas/copy-files.ts";
 import { copySnapshot } from "../snapshot/copy-snapshot.ts";
-import type { SnapshotDeps } from "../snapshot/take.ts";
+import { guardOf, type SnapshotDeps } from "../snapshot/take.ts";
 import type { GuardDeps } from "../transfer/block-reader.ts";
 import { bytesOf } from "../transfer/block-sets.ts";
 import { codec } from "../transfer/codec.ts";
@@ -36,6 +36,7 @@ import type { CopyTarget } from "../transfer/copy.ts";
 import { lengthOf } from "../transfer/outbox.ts";
 import { Packer } from "../transfer/packing/packer.ts";
 import type { RateLimiter } from "../transfer/rate-limiter.ts";
+import type { ReadGuard } from "../transfer/read-guard.ts";
 import type { LackingCopies, LackingCopy } from "./lacking-copies.ts";
 import { compareDisk } from "./point-comparison.ts";
 import { PointTalk } from "./point-talk.ts";
@@ -82,7 +83,12 @@ export type PointRequest = DifferencesRequest & {
 };
 
 /** The disks within `Disks.read`. */
-type Source = { copies: LackingCopies; reader: PassReader | undefined; stores: readonly BlockStore[] };
+type Source = {
+  copies: LackingCopies;
+  reader: PassReader | undefined;
+  stores: readonly BlockStore[];
+  guard: ReadGuard | undefined;
+};
 
 /**
  * If the replica lacks more than this, blocks are sent before the snapshot, so that the snapshot has to preserve only a
@@ -167,11 +173,12 @@ export class OutgoingPoint {
       if (choices) await talk.tell({ type: "choices", choices });
       if (this.#request.isExported) await talk.tell({ type: "exported" });
       await this.#deps.tellDoubts?.(domain.id, host);
-      return copies.disks.read(async (reader) => {
+      const guard = guardOf(this.#deps, copies.disks, { domain, host });
+      const read = copies.disks.read(async (reader) => {
         this.#ended.signal.throwIfAborted();
         const { lacks, disks } = copies;
         const stores = reader?.stores ?? domain.vbds.map((_, vbd) => disks.store(vbd));
-        const source = { copies, reader, stores };
+        const source = { copies, reader, stores, guard };
         const lacking = lacks.of(host, accepted.session) ?? (await this.#findLacking(talk, source, accepted));
         this.#lacking = lacking;
         if (tally) tally.method ??= methodOf(lacking, accepted);
@@ -180,6 +187,7 @@ export class OutgoingPoint {
         const point = { generation, number: 0, atMs: 0 };
         const { isFrozen, notFrozen } = await copySnapshot(this.#deps, disks, {
           reader,
+          guard,
           domain,
           quiesce,
           lacking,
@@ -202,6 +210,7 @@ export class OutgoingPoint {
         lacks.noteWhole(host, point);
         return { point, state };
       });
+      return read.finally(() => guard?.close());
     });
   }
 
@@ -253,14 +262,14 @@ export class OutgoingPoint {
   /** Finds out what the replica lacks or may lack, if that is not known from the last attempt. */
   async #findLacking(
     talk: PointTalk,
-    { copies, reader, stores }: Source,
+    { copies, reader, stores, guard }: Source,
     accepted: Accepted,
   ): Promise<LackingCopy> {
     const { domain, protection } = this.#request;
     const facts = {
       metadata: this.#deps.metadata,
       copies,
-      stores,
+      stores: stores.map((store, vbd) => guard?.searched(vbd, store) ?? store),
       accepted,
       held: talk.ownBlocks,
       signal: this.#ended.signal,

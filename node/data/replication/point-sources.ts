@@ -114,7 +114,11 @@ export class PointSources {
     const vbds = await domains.vbds.vbdsOf(record);
     const identities = vbds.map(({ identity }) => identity ?? {});
     const since = await domains.vbds.closedWrites.atRest(record, vbds);
-    const disks = await stoppedDisks(domains, record, { isSinceClosed: true, since });
+    const disks = await stoppedDisks(domains, record, {
+      isSinceClosed: true,
+      since,
+      writes: async () => (vbd) => written[vbd],
+    });
     const generation = { written: () => written.map((blocks) => blocks.clone()), untrusted: () => untrusted };
     return {
       copies: new LackingCopies(disks, generation),

@@ -8,7 +8,7 @@
  */
 
 import { randomUUID } from "node:crypto";
-import type { BlockBitmap } from "../../../protocol/block-bitmap.ts";
+import { BlockBitmap } from "../../../protocol/block-bitmap.ts";
 import { blockCountOf } from "../../../protocol/units.ts";
 import type { BlockStore } from "../../../storage/blocks/block-store.ts";
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
@@ -66,20 +66,23 @@ export async function copySnapshot(
 
 async function copyPasses(
   disks: Disks,
-  { domain, lacking, target, reader, snapshotBytesMax: bytesMax, isLate = false }: CopyRequest,
+  { domain, lacking, target, reader, guard, snapshotBytesMax: bytesMax, isLate = false }: CopyRequest,
 ): Promise<void> {
   const plan = new PassPlan(
     { bytesMax, restBytes: reader && disks.pace.restBytes, isLate },
     lacking.lastRest,
   );
-  const sources = sourcesOf(reader?.stores ?? domain.vbds.map((_, vbd) => disks.store(vbd)), domain);
+  const stores = reader?.stores ?? domain.vbds.map((_, vbd) => disks.store(vbd));
   for (;;) {
     const blocks = plan.next(lacking.blocks, collect(lacking, domain));
     if (blocks === undefined) return;
     await reader?.clearMarks();
     // Collect only before the reads: the arrival of an older version would take a later write off the list.
     collect(lacking, domain);
-    await copyBlocks(sources, blocks, target);
+    // A withheld block stays lacking. A harvest shows that the guest has written it, or the snapshot finds it damaged.
+    const withheld = reader && blocks.map(({ blockCount }) => new BlockBitmap(blockCount));
+    const checked = stores.map((store, vbd) => guard?.checked(vbd, store, withheld?.[vbd]) ?? store);
+    await copyBlocks(sourcesOf(checked, domain, withheld), blocks, target);
     await reader?.harvest();
   }
 }
@@ -156,9 +159,14 @@ function collect({ blocks, writes }: Lacking, { vbds }: DomainRecord): readonly 
 }
 
 /** Gives the stores the sizes that the target was told. */
-function sourcesOf(stores: readonly BlockStore[], { vbds }: DomainRecord): CopySource[] {
+function sourcesOf(
+  stores: readonly BlockStore[],
+  { vbds }: DomainRecord,
+  withheld?: readonly BlockBitmap[],
+): CopySource[] {
   return stores.map((store, vbd) => ({
     sizeBytes: vbds[vbd]!.sizeBytes,
+    withheld: withheld?.[vbd],
     read: (offset, target, purpose) => store.read(offset, target, purpose),
     extents: (offset, length) => store.extents(offset, length),
   }));

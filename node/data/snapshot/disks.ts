@@ -36,6 +36,8 @@ export type Disks = {
   readonly pace: SpoolPace;
   /** The disk as it is now. Readers must not write to it. */
   store(vbd: VbdIndex): BlockStore;
+  /** See `LiveReading.written`. It lacks the latest writes while the guest uses its disks directly. */
+  written(vbd: VbdIndex): BlockBitmap | undefined;
   /** Runs `work` while all I/O of the guest goes through this process. Several readers may hold the disks at once. */
   hold<T>(work: () => Promise<T>): Promise<T>;
   /**
@@ -59,6 +61,8 @@ export type StoppedOptions = {
   isSinceClosed?: boolean;
   /** The VM's earlier writes: see `ClosedWrites.atRest`. */
   since?: WritesSince;
+  /** Returns `Disks.written`. Called when the files are open, so that `refuseChanged` notices all later writes. */
+  writes?: (() => Promise<Disks["written"] | undefined> | undefined) | undefined;
 };
 
 const running = new WeakMap<Attachment, Disks>();
@@ -78,6 +82,7 @@ export function runningDisks(attachment: Attachment): Disks {
     turns: new Turns(),
     pace: new SpoolPace(),
     store: (vbd) => attachment.store(vbd),
+    written: (vbd) => attachment.writtenOf?.(vbd),
     hold: async (work) => {
       await points.begin();
       try {
@@ -113,7 +118,7 @@ function refuseUncounted({ path, identity }: Pick<VbdRecord, "path" | "identity"
 export async function stoppedDisks(
   domains: StoppedDeps,
   domain: DomainRecord,
-  { checksEachRead = false, isSinceClosed = false, since = new WritesSince() }: StoppedOptions = {},
+  { checksEachRead = false, isSinceClosed = false, since = new WritesSince(), writes }: StoppedOptions = {},
 ): Promise<Disks> {
   const files = await domains.vbds.filesOf(domain);
   await domains.vbds.gate.refuseForeignDevices(files);
@@ -124,8 +129,10 @@ export async function stoppedDisks(
   const lastChanges = checksEachRead ? await Promise.all(files.map(({ path }) => lastChangeOf(path))) : [];
   const stores: BlockStore[] = [];
   const close = async (): Promise<void> => void (await Promise.all(stores.map((store) => store.close())));
+  let written: Disks["written"] | undefined;
   try {
     for (const file of files) stores.push(openCopy(file));
+    written = await writes?.();
   } catch (error) {
     await close();
     throw error;
@@ -149,6 +156,7 @@ export async function stoppedDisks(
     turns: new Turns(),
     pace: new SpoolPace(),
     store: (vbd) => stores[vbd]!,
+    written: (vbd) => written?.(vbd),
     hold: (work) => work(),
     read: (work) => work(undefined),
     view: async (blocks) => {

@@ -16,19 +16,23 @@ import type { DomainRecord } from "../../../storage/metadata/records.ts";
 import type { DataDeps } from "../deps.ts";
 import type { ManagedDisks } from "../domains/changes/managed-disks.ts";
 import type { Freezer } from "../quiesce/freezer.ts";
+import type { ReadGuard, ReadGuardDeps } from "../transfer/read-guard.ts";
 import type { ReceptionRoom } from "../transfer/reception-room.ts";
 import type { Disks, DisksView } from "./disks.ts";
 
-export type SnapshotDeps = DataDeps<"hostName" | "paths" | "clock"> & {
-  room: Pick<ReceptionRoom, "meter" | "spareBytes">;
-  freezer: Pick<Freezer, "around">;
-  managedDisks?: Pick<ManagedDisks, "refuseChanged">;
-};
+export type SnapshotDeps = DataDeps<"hostName" | "paths" | "clock"> &
+  ReadGuardDeps & {
+    room: Pick<ReceptionRoom, "meter" | "spareBytes">;
+    freezer: Pick<Freezer, "around">;
+    managedDisks?: Pick<ManagedDisks, "refuseChanged">;
+  };
 
 export type SnapshotRequest = {
   domain: DomainRecord;
   /** Freeze the guest's file systems for the snapshot. */
   quiesce?: boolean | undefined;
+  /** From `guardOf`. It checks the reads of the snapshot's stores. */
+  guard?: ReadGuard | undefined;
   /** Awaited just before the snapshot. No other snapshot of the VM is taken in between, so numbers rise with time. */
   before?(): Promise<void>;
   /**
@@ -52,11 +56,20 @@ export type Snapshot = SnapshotFacts & {
   end(): Promise<void>;
 };
 
+/** Returns the guard for one reader of the disks, who closes it. `host` gets the blocks. */
+export function guardOf(
+  deps: ReadGuardDeps,
+  { written, refuseChanged }: Disks,
+  reader: { domain: DomainRecord; host?: string },
+): ReadGuard | undefined {
+  return deps.guardReads?.({ ...reader, written, refuseChanged });
+}
+
 /** Takes a snapshot of all disks. Call this within `disks.hold`, and end the snapshot before `hold` returns. */
 export function takeSnapshot(
   { hostName, paths, clock, room, freezer, managedDisks }: SnapshotDeps,
   disks: Disks,
-  { domain, quiesce = false, before, atInstant }: SnapshotRequest,
+  { domain, quiesce = false, guard, before, atInstant }: SnapshotRequest,
 ): Promise<Snapshot> {
   const { id, vbds } = domain;
   const meter = room.meter();
@@ -88,7 +101,10 @@ export function takeSnapshot(
       atMs,
       isFrozen: freezes && notFrozen === undefined,
       ...(notFrozen !== undefined && { notFrozen }),
-      stores: sizes.map((sizeBytes, vbd) => new SnapshotStore(view, { vbd, sizeBytes, hostName })),
+      stores: sizes.map((sizeBytes, vbd) => {
+        const store = new SnapshotStore(view, { vbd, sizeBytes, hostName });
+        return guard?.checked(vbd, store) ?? store;
+      }),
       drop: (vbd, run) => view.drop(vbd, run),
       end: () => view.end(),
     };

@@ -13,6 +13,7 @@ import { BLOCK_SIZE_BYTES, type BlockRun, byteRangeOf } from "../../../protocol/
 import type { BlockStore } from "../../../storage/blocks/block-store.ts";
 import { type DigestOptions, type DigestRange, digestsOf } from "../../../storage/blocks/range-digests.ts";
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
+import { splitRuns } from "./block-runs.ts";
 
 type BlocksMessage = Extract<SourceMessage, { type: "blocks" }>;
 
@@ -22,7 +23,8 @@ const ZERO_BLOCK = Buffer.alloc(BLOCK_SIZE_BYTES);
  */
 const READS_AT_ONCE = 3;
 
-type Readable = Pick<BlockStore, "sizeBytes" | "read">;
+/** `withheld`: blocks that must not be sent. A read may add to them. */
+export type Readable = Pick<BlockStore, "sizeBytes" | "read"> & { withheld?: BlockBitmap | undefined };
 
 /** Reads the blocks of `runs`. Lists zero blocks separately: their bytes need not be sent. */
 export async function readBlocks(
@@ -40,9 +42,12 @@ export async function readBlocks(
   let filled = 0;
   for (const [index, run] of request.runs.entries()) {
     const to = from + ranges[index]!.length;
-    const kept = squeeze(run, data.subarray(from, to), { runs, zeroes });
-    if (filled !== from) data.copyWithin(filled, from, from + kept);
-    filled += kept;
+    for (const part of store.withheld?.population ? splitRuns([run], store.withheld).outside : [run]) {
+      const at = from + (part.start - run.start) * BLOCK_SIZE_BYTES;
+      const kept = squeeze(part, data.subarray(at, to), { runs, zeroes });
+      if (filled !== at) data.copyWithin(filled, at, at + kept);
+      filled += kept;
+    }
     from = to;
   }
   return { type: "blocks", ...request, runs, zeroes, data: data.subarray(0, filled) };

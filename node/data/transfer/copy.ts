@@ -6,11 +6,11 @@ import type { VbdIndex } from "../../../protocol/messages.ts";
 import { BLOCK_SIZE_BYTES, type BlockRun, byteRangeOf } from "../../../protocol/units.ts";
 import type { BlockStore } from "../../../storage/blocks/block-store.ts";
 import { knownZeroes } from "../../../storage/blocks/zero-parts.ts";
-import { readBlocks } from "./block-reader.ts";
+import { type Readable, readBlocks } from "./block-reader.ts";
 import { bytesOf } from "./block-sets.ts";
 import { Several } from "./several.ts";
 
-export type CopySource = Pick<BlockStore, "sizeBytes" | "read" | "extents">;
+export type CopySource = Readable & Pick<BlockStore, "extents">;
 
 /** Some blocks of one disk. `data` has the contents of `runs`, back to back; the blocks of `zeroes` are all zero. */
 export type Blocks = { runs: readonly BlockRun[]; zeroes: readonly BlockRun[]; data: Uint8Array };
@@ -56,10 +56,12 @@ export async function copyBlocks(
         : await readBlocks(source, { ticket: 0, purpose: "precopy", vbd, runs }, target.allocate);
       await target.beforeWrite?.(read.data.length);
       for (const { count } of runs) leftBytes -= count * BLOCK_SIZE_BYTES;
+      const copied = [...read.runs, ...read.zeroes];
+      if (copied.length === 0) continue;
       const written = target.write(vbd, { runs: read.runs, zeroes: read.zeroes, data: read.data }, leftBytes);
       writing.add(
         written.then(() => {
-          for (const run of runs) target.arrived?.(vbd, run);
+          for (const run of copied) target.arrived?.(vbd, run);
         }),
       );
       await writing.below(target.piecesAtOnce);

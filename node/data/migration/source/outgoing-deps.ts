@@ -17,6 +17,7 @@ import type { Hooks } from "../../hooks/hooks.ts";
 import type { Replication } from "../../replication/replication.ts";
 import type { GuardDeps } from "../../transfer/block-reader.ts";
 import type { HostLanes } from "../../transfer/lanes/host-lanes.ts";
+import type { ReadGuardDeps } from "../../transfer/read-guard.ts";
 import type { VersionGate } from "../../version-gate.ts";
 import type { Turn } from "../turn.ts";
 import type { SourceOptions } from "./source-deps.ts";
@@ -43,6 +44,7 @@ export type OutgoingDeps = DataDeps<
   link: Omit<SourceOptions, "address" | "limiter"> & { bandwidthMaxBytesPerSecond?: number };
   hooks: Hooks;
   guardComparison: NonNullable<GuardDeps["guardComparison"]>;
+  guardReads: NonNullable<ReadGuardDeps["guardReads"]>;
   replication: Pick<Replication, "terms" | "changesOfMove" | "since" | "lacking" | "migrationFailed">;
   keptMemory: KeptMemory;
   forecasts: Forecasts;

@@ -256,6 +256,16 @@ export class OutgoingMigration {
           written: () => attachment.written(),
           refuseChanged: attachment instanceof RestingAttachment ? attachment.refuseChanged : undefined,
         }),
+        reads: this.#deps.guardReads({
+          domain: this.#domain,
+          host: context.destination,
+          // A read may outlast the rounds, and the guest may use its disks directly then.
+          written: (vbd) => (this.isOff || attachment.roundOf(vbd) ? attachment.writtenOf?.(vbd) : undefined),
+          refuseChanged: async () =>
+            attachment instanceof RestingAttachment
+              ? attachment.refuseChanged()
+              : attachment.refuseOutdated?.(),
+        }),
         openingBlocks: hasQcow2 ? () => openingBlocks(files, { isExact: true }) : undefined,
         resting: this.isOff ? await this.#restingDomain() : undefined,
         persist: (record) => this.#records.persist(record),

@@ -22,6 +22,7 @@ import type { ComparisonGuard } from "../../transfer/block-reader.ts";
 import type { HostLanes } from "../../transfer/lanes/host-lanes.ts";
 import type { Packer } from "../../transfer/packing/packer.ts";
 import type { RateLimiter } from "../../transfer/rate-limiter.ts";
+import type { ReadGuard } from "../../transfer/read-guard.ts";
 import type { MachineDriver } from "../machine-driver.ts";
 import type { Offers } from "./offers.ts";
 import type { SourceMeter } from "./source-figures.ts";
@@ -48,6 +49,8 @@ export type SourceDeps = DataDeps<"clock" | "log" | "faults"> & {
   /** The VM is off: it has no memory to copy, and no guest waits for the handover. */
   isOff: boolean;
   guard?: ComparisonGuard | undefined;
+  /** Checks the blocks that are read to be sent. The driver closes it. */
+  reads?: ReadGuard | undefined;
   /**
    * For a VM with qcow2 images: returns the blocks that QEMU reads when it opens them. Call it after
    * `Attachment.fence`.

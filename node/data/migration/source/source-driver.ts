@@ -17,6 +17,7 @@ import type {
 } from "../../../../protocol/source.ts";
 import { hasEnded, isBeforeHandover, step } from "../../../../protocol/source.ts";
 import { BLOCK_SIZE_BYTES, type BlockRun, blockCountOf } from "../../../../protocol/units.ts";
+import type { BlockStore } from "../../../../storage/blocks/block-store.ts";
 import { allocatedNonZeroBlocks } from "../../../../storage/blocks/digests.ts";
 import { asRegions, asSparse, compareDigests, readBlocks } from "../../transfer/block-reader.ts";
 import { splitRuns } from "../../transfer/block-runs.ts";
@@ -195,7 +196,7 @@ export class SourceDriver {
   async stop(): Promise<void> {
     this.#stopping.abort();
     this.meter.bottleneck.stop();
-    await this.#deps.guard?.close();
+    await this.#closeGuards();
     await this.#link.stop();
     await this.#machine.stop();
     await this.#memory.stop();
@@ -254,7 +255,8 @@ export class SourceDriver {
         return this.#collectDirty(effect.attempt);
       case "scan-allocated":
         return machine.later(async () => {
-          const blocks = await allocatedNonZeroBlocks(attachment.store(effect.vbd));
+          const store = attachment.store(effect.vbd);
+          const blocks = await allocatedNonZeroBlocks(this.#deps.reads?.searched(effect.vbd, store) ?? store);
           return { type: "allocated", attempt: effect.attempt, vbd: effect.vbd, blocks };
         });
       case "compare-digests":
@@ -347,8 +349,15 @@ export class SourceDriver {
     if (message.type === "handover") await faults.point("source-handover-sent");
   }
 
+  /** Returns the disk for the reads of blocks to send. After the handover, this host's checksums describe no live disk. */
+  #storeOf(vbd: VbdIndex): BlockStore {
+    const { attachment, reads } = this.#deps;
+    const store = attachment.store(vbd);
+    return reads !== undefined && isBeforeHandover(this.state) ? reads.checked(vbd, store) : store;
+  }
+
   #sendBlocks({ ticket, purpose, vbd, runs }: Extract<SourceEffect, { type: "send-blocks" }>): void {
-    const store = this.#deps.attachment.store(vbd);
+    const store = this.#storeOf(vbd);
     const sent = this.meter.blocksQueued(vbd, runs);
     if (purpose !== "precopy") this.#pushes.sent(ticket);
     const { session } = this.#link;
@@ -418,7 +427,7 @@ export class SourceDriver {
     const { ticket } = message;
     const { offered, ...wanted } = this.#offers.lacking(message);
     this.meter.found(offered - countOf(wanted.runs));
-    const store = this.#deps.attachment.store(wanted.vbd);
+    const store = this.#storeOf(wanted.vbd);
     session.sendLater(async () => {
       const blocks = await this.#read(store, { ticket, ...wanted });
       return blocks && this.#carried.sending(blocks);
@@ -466,7 +475,11 @@ export class SourceDriver {
     const { session } = this.#link;
     await session?.finish();
     session?.end(new Error("the migration has ended"));
-    await this.#deps.guard?.close();
+    await this.#closeGuards();
+  }
+
+  async #closeGuards(): Promise<void> {
+    await Promise.all([this.#deps.guard?.close(), this.#deps.reads?.close()]);
   }
 
   #workFailed(error: unknown): SourceEvent | undefined {

@@ -147,7 +147,10 @@ test("a replica that has got a damaged live block counts as damaged, and one wit
   await sumAnew(alpha, "on arrival");
   await hosts.rot(alpha, 3);
   await hosts.check();
+  // For the moment, no host can supply the sound block. The second flip undoes the first.
+  await hosts.rot(beta, 3);
   await hosts.protect(gamma);
+  await hosts.rot(beta, 3);
   for (const host of [beta, gamma]) await expectDoubted(host, [3]);
   expect(await checksOf(beta).doubted(ID)).toMatchObject({ damagedBytes: 0 });
   expect(await checksOf(gamma).doubted(ID)).toMatchObject({ damagedBytes: BLOCK });
