@@ -8,7 +8,7 @@ import { expect, test } from "vitest";
 import type { RecoverReport } from "../../node/contract/api.ts";
 import { killProcessesOf } from "../../testnet/harness/processes.ts";
 import { until } from "../../testnet/harness/waiting.ts";
-import { createDomain, expectUnharmed, refusal, sojourn, sojournJson, vbdPath } from "./hosts.ts";
+import { createDomain, expectUnharmed, refusal, sojourn, sojournJson } from "./hosts.ts";
 import { alpha, beta, startTwoHosts } from "./two-hosts.ts";
 
 startTwoHosts();
@@ -49,17 +49,6 @@ test("a host that gets an older data folder back starts no older disk unnoticed,
   await sojournJson(alpha, "start", "web");
   await sojournJson(alpha, "migrate", "web", "beta");
   await sojournJson(beta, "migrate", "web", "alpha");
-  await sojournJson(alpha, "stop", "web");
-
-  // An operator restores the disk alone on purpose. It starts, and he learns of the newer copy.
-  const disk = await vbdPath(alpha, "web");
-  await cp(disk.replace(alpha.dataDir, backup), disk, { preserveTimestamps: true });
-  const started = await sojourn(alpha, "start", "web");
-  expect(started.stdout).toMatch(
-    /started web; another program wrote the disk root .*beta has a replica of generation 2/,
-  );
-  await sojournJson(alpha, "stop", "web");
-  expect((await sojourn(alpha, "start", "web")).stdout).toBe("started web\n");
   await sojournJson(alpha, "stop", "web");
 
   await restore(backup);

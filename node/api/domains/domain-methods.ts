@@ -2,7 +2,6 @@
 
 import { toType } from "../../../protocol/command-text.ts";
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
-import { isReplaced } from "../../../storage/metadata/replaced-vbd.ts";
 import type { Api, ApiHandlers, DomainRow, DomainRowState, ReplicaRow } from "../../contract/api.ts";
 import { guestSizesOf } from "../../control/placement/guest-sizes.ts";
 import { NodeError, usage } from "../../errors/errors.ts";
@@ -10,13 +9,12 @@ import type { ApiDeps } from "../deps.ts";
 import { doubtNotes } from "../doubt-notes.ts";
 import { toldOff, toldOn } from "../failover/failover-commands.ts";
 import { withToldRestarts } from "../failover/told-restarts.ts";
-import { domainHere, hostNameOf } from "../names.ts";
+import { domainHere } from "../names.ts";
 import { protectNew } from "../replication/replication-methods.ts";
 import { setCommonCpu } from "./common-cpu.ts";
 import { showDomain } from "./domain-detail.ts";
 import { reportsOf } from "./domain-reports.ts";
 import { domainRows, withRevocation } from "./domain-rows.ts";
-import { knownCopies } from "./known-copies.ts";
 import { leftOver, removeLeftOver } from "./left-over.ts";
 import { settingsOfNew } from "./machines-elsewhere.ts";
 import { purge, release } from "./purge.ts";
@@ -55,7 +53,6 @@ export function domainHandlers(deps: ApiDeps): Pick<ApiHandlers, Methods> {
       const id = await domainHere(deps, domain, generation);
       const unheard = await deps.recovery.mayRun(id);
       refuseRunningRelative(deps, id);
-      const replaced = await replacedDisks(deps, id);
       const doubted = await doubtNotes(deps, id);
       await deps.failover.beforeStart(id);
       // Look the VM up again: it may have moved to another host meanwhile.
@@ -63,7 +60,7 @@ export function domainHandlers(deps: ApiDeps): Pick<ApiHandlers, Methods> {
         await deps.data().domains.start(await domainHere(deps, domain, generation)),
         "running",
       );
-      const notes = [...replaced, ...doubted, ...(await toldOn(deps, { id, name: started.name }))];
+      const notes = [...doubted, ...(await toldOn(deps, { id, name: started.name }))];
       return { ...started, ...(unheard.length > 0 && { unheard }), ...(notes.length > 0 && { notes }) };
     },
     stop: async ({ domain, drain = false, generation }) =>
@@ -175,27 +172,6 @@ async function withGuestSizes(
   const all: DomainRow[] = [];
   for (const row of rows) all.push(own.has(row.id) ? await sized(row) : row);
   return all;
-}
-
-/**
- * Returns a warning for each disk that another program replaced while the VM was off. Call it before the VM starts.
- * The user may have restored the disk on purpose, but has to learn that another host has a newer copy.
- */
-async function replacedDisks(
-  deps: Pick<ApiDeps, "self" | "hostName" | "peers" | "metadata" | "membership">,
-  domain: string,
-): Promise<string[]> {
-  const [newest] = await knownCopies(deps, domain);
-  if (newest === undefined) return [];
-  const at = new Date(newest.updatedAt).toISOString();
-  const notes: string[] = [];
-  for (const vbd of await deps.metadata.vbds.list(domain)) {
-    if (!(await isReplaced(vbd).catch(() => false))) continue;
-    notes.push(
-      `another program wrote the disk ${vbd.name} while the VM was off; if that brought back old data, ${hostNameOf(deps, newest.host)} has a replica of generation ${newest.generation}, of ${at}`,
-    );
-  }
-  return notes;
 }
 
 /** Lists the replicas of VMs (older copies on other hosts), and how many writes each one lacks. */

@@ -64,6 +64,14 @@ export class NewerCopies {
     );
   }
 
+  /** Like `tell`, before a migration to `host`. Tells the other hosts too, because the note stays on this host. */
+  beforeMigration(record: DomainRecord, host: string): Promise<void> {
+    const others = this.#read(record.id).hosts.filter((each) => each !== host);
+    // Ignore the errors: a host that is down must not keep the VM from moving.
+    for (const other of others) void this.tell(record, other).catch(() => undefined);
+    return this.tell(record, host);
+  }
+
   #read(id: string): Untold {
     return this.#unstored.get(id) ?? this.#file(id).read();
   }

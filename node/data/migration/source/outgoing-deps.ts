@@ -45,7 +45,10 @@ export type OutgoingDeps = DataDeps<
   hooks: Hooks;
   guardComparison: NonNullable<GuardDeps["guardComparison"]>;
   guardReads: NonNullable<ReadGuardDeps["guardReads"]>;
-  replication: Pick<Replication, "terms" | "changesOfMove" | "since" | "lacking" | "migrationFailed">;
+  replication: Pick<
+    Replication,
+    "terms" | "changesOfMove" | "since" | "lacking" | "migrationFailed" | "newerCopies"
+  >;
   keptMemory: KeptMemory;
   forecasts: Forecasts;
   /** Signs this host's ownership certificates, which prove which host had the VM in which generation. */

@@ -171,7 +171,9 @@ export class OutgoingMigration {
   /** Starts a new migration. Throws MIGRATION_FAILED if the hook refuses it. */
   async start(effects: readonly SourceEffect[], hook: PreMigrate): Promise<void> {
     await hook.ask();
-    await this.#drive(effects, await this.#attachment());
+    const attachment = await this.#attachment();
+    await this.#deps.replication.newerCopies.beforeMigration(this.#domain, this.context.destination);
+    await this.#drive(effects, attachment);
   }
 
   /**

@@ -99,7 +99,7 @@ describe("after an older image was copied over a stopped VM's disk,", () => {
   const putBack = async (host: RunningHost, id: string) =>
     writeFileSync(await host.pathOf(id), Buffer.alloc(1), { flag: "r+" });
 
-  test.each(["nothing else", "a start", "a restart of the daemon"])(
+  test.each(["nothing else", "a start", "a restart of the daemon", "a move to a third host"])(
     "the replica's point stays through %s",
     async (what) => {
       const { alpha, beta, gamma, id } = await replicated(1);
@@ -121,6 +121,17 @@ describe("after an older image was copied over a stopped VM's disk,", () => {
       expect([kept, Object.values(others)]).toEqual([1, [0]]);
     },
   );
+
+  test("the way back sets the former host's copy aside", async () => {
+    const { alpha, beta } = await startHosts();
+    const id = await beta.create();
+    await beta.write(id, { block: 0, byte: 1 });
+    await beta.migrate(id, alpha);
+    await alpha.service.domains.halt(id);
+    await putBack(alpha, id);
+    await alpha.migrate(id, beta);
+    expect([(await beta.disk(id))[0], await statesOn(beta, id)]).toEqual([0, { "1.end": 1 }]);
+  });
 
   test("no point is kept if the contents are the same", async () => {
     const { alpha, beta, id } = await replicated(1);
