@@ -52,7 +52,7 @@ export const BLOCKING_CALLS_MAX: Record<string, number> = {
   "node/data/migration": 2,
   "node/data/quiesce": 5,
   "node/data/recovery": 5,
-  "node/data/replicas": 33,
+  "node/data/replicas": 34,
   "node/data/replication": 3,
   "node/data/restore": 57,
   "node/data/services": 1,

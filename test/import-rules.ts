@@ -255,6 +255,7 @@ export const UNGATED: Record<string, readonly string[]> = {
     "data/domains/changes/vbd-image",
     "data/domains/guests/live-imports",
     "data/domains/host-domains",
+    "data/recovery/fallback",
     "data/replicas/set-aside",
     "data/restore/fetch-disks",
     "data/restore/pending-restores",

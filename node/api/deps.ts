@@ -60,6 +60,7 @@ export type ApiDeps = {
     | "knowCustody"
     | "unfenced"
     | "mayRun"
+    | "newestFallback"
     | "isExcluded"
     | "copies"
     | "knowPlacements"

@@ -16,13 +16,16 @@ export function lostSourceHint({ name, hostName, source, isMember }: LostSource)
   return isMember ? `bring ${source} up. If it is lost for good, ${ask}` : ask;
 }
 
-export function lostSourceRemedy({ name, hostName, source, isMember }: LostSource): string {
+/** `point`: the recovery point that the VM's host has kept. */
+export function lostSourceRemedy({ name, hostName, source, isMember }: LostSource, point?: string): string {
   const purge = toType`sojourn destroy ${name} --purge --only-copy`;
-  const giveUp = `${purge} on ${hostName} gives the VM up, and keeps its incomplete disks aside`;
   const adopt = toType`sojourn recover ${name} --adopt --reason TEXT`;
   const restore = toType`sojourn restore ${name} --from FOLDER`;
-  const next = `Then type ${adopt} on a host with a replica, or ${restore}`;
-  if (!isMember) return `${giveUp}. ${next}`;
+  const wayOut =
+    point === undefined
+      ? `${purge} on ${hostName} gives the VM up, and keeps its incomplete disks aside. Then type ${adopt} on a host with a replica, or ${restore}`
+      : `${adopt} on ${hostName} boots the VM from point ${point}, and keeps its incomplete disks aside`;
+  if (!isMember) return wayOut;
   const revoke = toType`sojourn revoke ${source} --force`;
-  return `bring ${source} up. If it is lost for good, type ${revoke}; after that, ${giveUp}. ${next}`;
+  return `bring ${source} up. If it is lost for good, type ${revoke}; after that, ${wayOut}`;
 }

@@ -235,6 +235,8 @@ export type AdoptionWord = {
   isChosen?: boolean;
   /** The operator gives up this host's other recovery points, so they are not set aside. */
   dropPoints?: boolean;
+  /** The VM is in post-copy from a host that was revoked. It goes on from the point that the replica had. */
+  isSourceLost?: boolean;
   /** The votes, if the VM's voters have elected this host; absent if an operator adopts the VM. */
   election?: Election;
   /** With `election`: when the former owner's first missed lease renewal was due. */
@@ -417,6 +419,8 @@ export type RecoverySide = {
    * their paths. Does nothing if the VM is not in post-copy.
    */
   abandonPostCopy(id: string): Promise<readonly string[]>;
+  /** Returns the name of the recovery point that a VM with missing blocks can go back to. Reads its undo logs. */
+  fallback(id: string): Promise<string | undefined>;
 };
 
 /** Reports the state of VMs. These methods only read, and have a time limit: see `control/data-reads.ts`. */

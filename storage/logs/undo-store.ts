@@ -22,10 +22,13 @@ export interface OldContents {
 export class UndoStore implements BlockStore {
   readonly #store: BlockStore;
   readonly #old: OldContents;
+  readonly #release: (() => Promise<void>) | undefined;
   readonly #writes = new Set<Promise<void>>();
   #closing: Promise<void> | undefined;
 
-  constructor(store: BlockStore, old: OldContents) {
+  /** `release` is called when the store is closed. */
+  constructor(store: BlockStore, old: OldContents, release?: () => Promise<void>) {
+    this.#release = release;
     this.#store = store;
     this.#old = old;
   }
@@ -90,7 +93,7 @@ export class UndoStore implements BlockStore {
 
   async #close(): Promise<void> {
     await Promise.allSettled(this.#writes);
-    await this.#store.close();
+    await this.#store.close().finally(this.#release);
   }
 
   #perform(operation: string, offset: number, length: number, issue: () => Completion): Completion {

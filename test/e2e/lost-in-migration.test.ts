@@ -147,6 +147,35 @@ test("a VM whose source is lost in post-copy is reported, given up, and adopted 
   await expectUnharmed(beta, web);
 }, 240_000);
 
+test("a VM that loses its source on the way to its replica's host boots from that replica's point", async () => {
+  await replicateToGamma();
+  await sojournJson(alpha, "protect", web, "--on", "beta", "--every", "1h", "--failover");
+  await until(
+    "two points",
+    async () => (await alpha.call("points", { domain: web })).filter(({ point }) => point).length === 2,
+  );
+  await loseSourceAt("source-postcopy");
+  await readMissingBlocks();
+  expect((await sojourn(beta, "recover", web)).stdout).toMatch(
+    new RegExp(
+      `\`sojourn revoke ${alpha.name} --force\`.*--adopt --reason TEXT\` on beta boots the VM from point 1`,
+    ),
+  );
+  // A source that is only silent may come back.
+  expect(await sojourn(beta, ...adopting())).toMatchObject({ code: 4 });
+
+  await revoke(beta, alpha.name, "--force");
+  expect((await refusal(beta, givingUp(), "PURGE_REFUSED")).remedy).toContain("--adopt");
+  expect(await sojourn(beta, ...adopting())).toMatchObject({
+    code: 0,
+    stdout: expect.stringContaining("(point 1."),
+  });
+  await expectUnharmed(beta, web);
+  expect((await sojourn(beta, "purge")).stdout).toContain("given up in post-copy");
+  await beta.call("migrate", { domain: web, to: "gamma" });
+  await expectUnharmed(gamma, web);
+}, 240_000);
+
 test("a host that waits for missing blocks gives its VM up when another host has adopted it", async () => {
   await replicateToGamma();
   await loseSourceAt("source-postcopy");

@@ -28,7 +28,7 @@ export type PurgeDeps = {
   peers: Pick<Peers, "nameOf">;
   membership: Pick<HostMembership, "statusOf" | "isMember">;
   placements: Pick<HostPlacements, "view" | "find" | "giveUp">;
-  recovery: Pick<Recovery, "unfenced" | "isExcluded">;
+  recovery: Pick<Recovery, "unfenced" | "isExcluded" | "newestFallback">;
   failover: Pick<Failover, "end" | "look">;
   data(): Pick<DataSide, "domains" | "recovery">;
 };
@@ -50,6 +50,7 @@ export async function purge(
   if (record.owner === self) await refuseStray(deps, record);
   const replicas = await replicasOf(deps, record);
   const isIncomplete = await hasLostSource(deps, record);
+  if (isIncomplete) await refuseLastPoint(deps, record);
   // Turn automatic failover off only if the VM is off, or ends here: the purge of a running VM is refused below.
   if (record.owner === self && (isOffState(record.state) || isIncomplete)) await deps.failover.end(id);
   const aside = isIncomplete ? await deps.data().recovery.abandonPostCopy(id) : [];
@@ -61,6 +62,15 @@ export async function purge(
 async function hasLostSource({ metadata, membership }: PurgeDeps, record: DomainRecord): Promise<boolean> {
   const source = (await postCopyOf(metadata, record))?.source;
   return source !== undefined && !membership.isMember(source);
+}
+
+/** Throws PURGE_REFUSED if the incomplete VM can still go back to a recovery point, which is its newest state. */
+async function refuseLastPoint({ recovery }: PurgeDeps, { id, name: domain }: DomainRecord): Promise<void> {
+  const point = await recovery.newestFallback(id);
+  if (point === undefined) return;
+  const reason = `it lacks blocks, but this host has kept point ${point}, and no other host has a newer replica`;
+  const remedy = `${toType`sojourn recover ${domain} --adopt --reason TEXT`} boots the VM from that point; after that, it can be removed`;
+  throw new NodeError("PURGE_REFUSED", { domain, reason, remedy });
 }
 
 /** Frees the name of a lost VM of which this host has no record, and ends its migration to this host. Deletes no file. */

@@ -4,7 +4,9 @@
  */
 
 import { setTimeout as pause } from "node:timers/promises";
+import { toType } from "../../../protocol/command-text.ts";
 import { NOBODY, type Testimony } from "../../../protocol/recovery.ts";
+import { postCopyOf } from "../../../storage/metadata/journal-queries.ts";
 import type { Metadata } from "../../../storage/metadata/metadata.ts";
 import { NodeError } from "../../errors/errors.ts";
 import type { Clock } from "../../system/clock.ts";
@@ -25,7 +27,8 @@ const DOUBT_POLL_MS = 100;
 
 export type AdoptionDeps = CopiesDeps & {
   clock: Clock;
-  metadata: Pick<Metadata, "domains">;
+  self: string;
+  metadata: Pick<Metadata, "domains" | "journal">;
   nameOf(host: string): string;
   /** Whether the host is alive according to gossip. It may be alive and still not answer this host's requests. */
   isAlive(host: string): boolean;
@@ -75,8 +78,16 @@ export async function refuseOlder(
   if (isGivenUp)
     return [`${host} has a newer replica, ${describeCopy(newer)}, whose newer writes are given up`, ...notes];
   const here = own === undefined ? "there is none here" : `the one here is ${describeOwn(own, newer)}`;
-  const reason = `${host} has a replica ${describeCopy(newer)}, and ${here}: adopt the VM on ${host}. To use this host's replica anyway, add --although-older`;
+  const reason = `${host} has a replica ${describeCopy(newer)}, and ${here}: ${await wayTo(deps, id, host)}. To use this host's replica anyway, add --although-older`;
   throw new NodeError("USAGE", { reason });
+}
+
+/** Says how to adopt the VM on another host. A host that still owns it, in post-copy, has to give it up first. */
+async function wayTo({ metadata, self }: AdoptionDeps, id: string, host: string): Promise<string> {
+  const record = await metadata.domains.get(id);
+  const adopt = `adopt the VM on ${host}`;
+  if (record?.owner !== self || (await postCopyOf(metadata, record)) === undefined) return adopt;
+  return `type ${toType`sojourn destroy ${record.name} --purge --only-copy`} here, and ${adopt}`;
 }
 
 /** Refuses a damaged replica if another host has a sound one. `others`: the newest first. */

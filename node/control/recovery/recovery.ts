@@ -18,7 +18,7 @@ import {
   type Testimony,
 } from "../../../protocol/recovery.ts";
 import type { Generation } from "../../../protocol/units.ts";
-import { postCopyOf } from "../../../storage/metadata/journal-queries.ts";
+import { type PostCopy, postCopyOf } from "../../../storage/metadata/journal-queries.ts";
 import type { CustodyReport, RecoverReport } from "../../contract/api.ts";
 import { ApiError } from "../../errors/control-errors.ts";
 import { NodeError } from "../../errors/errors.ts";
@@ -331,12 +331,37 @@ export class Recovery {
   }
 
   async #lostSourceWarning(id: string): Promise<string | undefined> {
-    const { metadata, hostName, nameOf, isMember } = this.#deps;
-    const record = await metadata.domains.get(id);
-    const { name, source } = (record && (await postCopyOf(metadata, record))) ?? {};
+    const { hostName, nameOf, isMember } = this.#deps;
+    const { name, source, point } = (await this.#postCopy(id)) ?? {};
     if (name === undefined || source === undefined) return undefined;
     const facts = { name, hostName, source: nameOf(source), isMember: isMember(source) };
-    return `WARNING: ${lostSourceText(facts)}. What to do: ${lostSourceRemedy(facts)}`;
+    return `WARNING: ${lostSourceText(facts)}. What to do: ${lostSourceRemedy(facts, point)}`;
+  }
+
+  /** Returns the recovery point that a VM without its source has kept here, unless another host has a newer replica. */
+  async newestFallback(id: string): Promise<string | undefined> {
+    const mine = await this.#asReplica(id, await this.#testify(id));
+    if (mine === undefined || (await newerCopy(this.#deps, id, mine)) !== undefined) return undefined;
+    return (await this.#postCopy(id))?.point;
+  }
+
+  /** Returns the VM's post-copy on this host. `point`: the recovery point that it has kept. */
+  async #postCopy(id: string): Promise<(PostCopy & { point: string | undefined }) | undefined> {
+    const { metadata, data } = this.#deps;
+    const record = await metadata.domains.get(id);
+    const postCopy = record && (await postCopyOf(metadata, record));
+    return postCopy && { ...postCopy, point: await data().recovery.fallback(id) };
+  }
+
+  /**
+   * Returns this host's report as it will be once the VM has gone back to its recovery point. Undefined unless the VM has
+   * kept one, and lacks blocks that can never arrive.
+   */
+  async #asReplica(id: string, mine: Testimony): Promise<Testimony | undefined> {
+    const { source, generation, point } = (await this.#postCopy(id)) ?? {};
+    if (source === undefined || point === undefined || this.#deps.isMember(source)) return undefined;
+    const claim = { owner: source, generation: generation! + 1 };
+    return { ...mine, claim, guest: "none", incoming: undefined, replica: Number.parseInt(point, 10) };
   }
 
   /**
@@ -530,7 +555,9 @@ export class Recovery {
     { althoughAlive, althoughOlder = false, ...word }: AdoptRequest,
   ): Promise<{ found: string[]; did: string } | undefined> {
     const { nameOf, hostName, dataDir } = this.#deps;
-    const { peer, mine, theirs, decision } = ends;
+    const { peer, theirs, decision } = ends;
+    const asReplica = theirs === undefined ? await this.#asReplica(id, ends.mine) : undefined;
+    const mine = asReplica ?? ends.mine;
     const failover = this.#deps.failover?.();
     const heard = Math.max(ends.heard, (await failover?.beforeAdoption(id)) ?? 0);
     const rival = theirs?.testimony;
@@ -543,7 +570,7 @@ export class Recovery {
       throw new NodeError("USAGE", { reason });
     }
     if (!isNeeded) return undefined;
-    await this.#deps.data().recovery.checkReplica(id);
+    if (asReplica === undefined) await this.#deps.data().recovery.checkReplica(id);
     if (rival === undefined && peer !== undefined && althoughAlive !== true)
       await refuseAlive(this.#deps, peer);
     const found = await refuseOlder(this.#deps, id, { mine, althoughOlder, point: word.point });
@@ -554,7 +581,14 @@ export class Recovery {
     }
     const known = Math.max(heard, mine.had ?? 0, this.#deps.removedIn(id));
     const choice = (althoughOlder || word.point !== undefined) && { isChosen: true };
-    const adopt = () => this.#deps.data().recovery.adopt(id, { ...word, ...choice, heard: known, rival });
+    const adopt = () =>
+      this.#deps.data().recovery.adopt(id, {
+        ...word,
+        ...choice,
+        ...(asReplica && { isSourceLost: true }),
+        heard: known,
+        rival,
+      });
     const { did } = await (failover?.adopting(id, adopt) ?? adopt());
     return { found, did: `${hostName} ${did}` };
   }

@@ -7,6 +7,7 @@
  *     export ── SpaceWaitingStore ── TrackedBlockStore ── CutStore ── (MissingBlockStore, post-copy) ── FileBlockStore
  *               waits for space      written blocks       snapshots    blocks not received yet          bytes
  *
+ * In post-copy into a replica, an `UndoStore` lies just above the file.
  * A `FirstRequestStore` above these acts only when a guest boots, or comes from direct I/O.
  *
  * Backup tools read the disk through a second, read-only export. An export's name holds a random token and the
@@ -113,6 +114,8 @@ export type NbdAttachmentOptions = {
      * closes it at the end.
      */
     presence?(vbd: VbdIndex): PresenceLog | undefined;
+    /** Returns a store in front of the disk's file, which keeps the replica's recovery point. */
+    undo?(vbd: VbdIndex, file: BlockStore): Promise<BlockStore>;
     pull(vbd: VbdIndex, runs: readonly BlockRun[]): void;
     /** Called with received blocks, also with those that the guest has overwritten already. */
     received?(vbd: VbdIndex, blocks: ArrivedBlocks): void;
@@ -551,6 +554,10 @@ async function openStack(
   };
   const blockCount = blockCountOf(vbd.sizeBytes);
   const file = openUngated(vbd);
+  const below = await Promise.resolve(incoming?.undo?.(index, file) ?? file).catch(async (error: unknown) => {
+    await file.close();
+    throw error;
+  });
   const asOpened = await lastChangeOf(usedPath(vbd));
   // A note flushes a device, which would hold up an arriving guest. That guest's first flush brings one.
   if (incoming === undefined) void witness.note();
@@ -568,7 +575,7 @@ async function openStack(
   const presence =
     incoming.presence?.(index) ?? (await PresenceLog.open(FdByteFile.open(vbd.presenceLogPath), identity));
   const missing = new MissingBlockStore({
-    store: file,
+    store: below,
     presence,
     pull: (runs) => incoming.pull(index, runs),
     onComplete: arrived,

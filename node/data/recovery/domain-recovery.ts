@@ -6,6 +6,7 @@
 
 import { toType } from "../../../protocol/command-text.ts";
 import type { DomainDescription } from "../../../protocol/messages.ts";
+import { nameOfState } from "../../../protocol/points/kept.ts";
 import { nameOfPoint } from "../../../protocol/points/messages.ts";
 import { adoptionOf, type Decision, decide, isAbout, type Testimony } from "../../../protocol/recovery.ts";
 import { unpacked } from "../../../protocol/travelling-state.ts";
@@ -25,13 +26,15 @@ import { isReplacedByHand, yieldsToTwin } from "../domains/guests/twins.ts";
 import type { Migrations } from "../migration/migrations.ts";
 import { exactPoint, timeOfPoint, type WholeState } from "../replicas/copy-state.ts";
 import type { IncomingPoints } from "../replicas/incoming-points.ts";
+import type { Fallback } from "../replicas/postcopy-undo.ts";
 import { termsOfAdoption } from "../replicas/terms.ts";
 import type { Replication } from "../replication/replication.ts";
 import { setAside } from "./aside.ts";
+import { type FallbackDeps, fallBack, usableFallback } from "./fallback.ts";
 import { own } from "./ownership.ts";
-import { type TestimonyDeps, testimonyOf } from "./testimony.ts";
+import { testimonyOf } from "./testimony.ts";
 
-export type DomainRecoveryDeps = TestimonyDeps &
+export type DomainRecoveryDeps = FallbackDeps &
   DataDeps<"hostName" | "clock" | "log" | "changed"> & {
     migrations: Migrations;
     points: Pick<IncomingPoints, "beforeAdoption" | "fromWhole" | "goBackTo">;
@@ -116,11 +119,61 @@ export class DomainRecovery {
    * cannot run the VM any more, or, if `rival` claims the same generation, that this host's copy is the right one.
    * Throws OWNERSHIP_UNCERTAIN if nothing here can run.
    */
-  async adopt(id: string, word: AdoptionWord): Promise<{ did: string }> {
+  async adopt(id: string, { isSourceLost, ...word }: AdoptionWord): Promise<{ did: string }> {
     return this.#deps.domains.jobs.run({ id }, "recovery", async () => {
+      const notes = isSourceLost ? [await this.#backToReplica(id)] : [];
       const heard = await this.#endArrival(id, word);
-      return this.#deps.points.fromWhole(id, (whole) => this.#adopt(id, { ...word, heard }, whole));
+      const { did } = await this.#deps.points.fromWhole(id, (whole) =>
+        this.#adopt(id, { ...word, heard }, whole),
+      );
+      return { did: [did, ...notes].join("; ") };
     });
+  }
+
+  /**
+   * Ends a VM in post-copy, and makes its disks the source's replica again. After a crash, that replica can be adopted like
+   * any other. Returns a note for the operator.
+   */
+  async #backToReplica(id: string): Promise<string> {
+    const { metadata, domains } = this.#deps;
+    const present = await domains.mine(id);
+    const source = (await postCopyOf(metadata, present))?.source;
+    const usable = async (): Promise<Fallback> => {
+      const fallback = await usableFallback(this.#deps, id);
+      if (fallback !== undefined) return fallback;
+      const purge = toType`sojourn destroy ${present.name} --purge --only-copy`;
+      const reason = `it lacks no block any more, or its recovery point here is damaged; in that case, ${purge} gives it up`;
+      throw new NodeError("OWNERSHIP_UNCERTAIN", { domain: present.name, reason });
+    };
+    await usable();
+    return this.#endingPostCopy(present, async () =>
+      // Ask again: the guest may have overwritten the last missing blocks.
+      fallBack(this.#deps, await usable(), {
+        present,
+        claim: { owner: source!, generation: present.generation + 1 },
+        history: (files) =>
+          this.#history(present, { from: present.owner, outcome: "abandoned", figures: { files } }),
+      }),
+    );
+  }
+
+  /** Ends the guest and the migration of a VM in post-copy, closes its disks, and runs `work`. */
+  async #endingPostCopy<T>(known: DomainRecord, work: () => Promise<T>): Promise<T> {
+    const { domains, migrations } = this.#deps;
+    const { id } = known;
+    const hypervisor = domains.hypervisor(known.hypervisor);
+    try {
+      await hypervisor.manager?.resting.leaves(domains.vbds.spec(known, await domains.vbds.vbdsOf(known)));
+      // This fails the reads that wait for missing blocks. A hypervisor may not end its guest before that.
+      await migrations.forsake(id);
+      await hypervisor.destroy(id);
+      await domains.vbds.close(id);
+      return await work();
+    } finally {
+      // After a failure, the journal still has the migration.
+      await migrations.takeUp(id);
+      this.#deps.changed(id);
+    }
   }
 
   /**
@@ -180,18 +233,17 @@ export class DomainRecovery {
     await migrations.rollBack(incoming.migration, "a backup was restored in place of the VM");
   }
 
+  async fallback(id: string): Promise<string | undefined> {
+    const fallback = await usableFallback(this.#deps, id);
+    return fallback && nameOfState(fallback.point.whole);
+  }
+
   abandonPostCopy(id: string): Promise<readonly string[]> {
-    const { metadata, domains, migrations, log } = this.#deps;
+    const { metadata, domains, log } = this.#deps;
     return domains.jobs.run({ id }, "recovery", async () => {
       const known = await domains.mine(id);
       if ((await postCopyOf(metadata, known)) === undefined) return [];
-      const hypervisor = domains.hypervisor(known.hypervisor);
-      try {
-        await hypervisor.manager?.resting.leaves(domains.vbds.spec(known, await domains.vbds.vbdsOf(known)));
-        // This fails the reads that wait for missing blocks. A hypervisor may not end its guest before that.
-        await migrations.forsake(id);
-        await hypervisor.destroy(id);
-        await domains.vbds.close(id);
+      return this.#endingPostCopy(known, async () => {
         const { guestGeneration: _guestGeneration, ...rest } = known;
         const record: DomainRecord = { ...rest, state: "stopped" };
         // The VM's disks get new paths without files, so nothing boots from the incomplete ones or replicates them.
@@ -205,11 +257,7 @@ export class DomainRecovery {
           files,
         });
         return files;
-      } finally {
-        // After a failure, the journal still has the migration.
-        await migrations.takeUp(id);
-        this.#deps.changed(id);
-      }
+      });
     });
   }
 
@@ -519,6 +567,18 @@ export class DomainRecovery {
       };
     }
     await domains.vbds.close(id);
+    const fallback = await usableFallback(this.#deps, id);
+    if (fallback !== undefined) {
+      const claim = { owner, generation };
+      const note = await fallBack(this.#deps, fallback, {
+        present: known,
+        claim,
+        history: (files) => history({ files }),
+      });
+      await this.#endGuest(id, known.hypervisor, { evenRunning: true });
+      log.error("this host was fenced in post-copy, and keeps its recovery point", { domain: id, ...claim });
+      return { did: `stopped generation ${known.generation}, and keeps its recovery point; ${note}` };
+    }
     const aside = await setAside(this.#deps, known, {
       domain: record,
       history: (files) => history({ files }),

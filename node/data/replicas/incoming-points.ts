@@ -37,6 +37,7 @@ import {
 import { pointCodec, say, senderMessages } from "./point-link.ts";
 import type { PinnedPoint, PinRequest } from "./point-pins.ts";
 import { PointReception, type ReceptionDeps, takeSchedules } from "./point-reception.ts";
+import { fallbackOf } from "./postcopy-undo.ts";
 import { isWorthContinuing, PrecopyUndo } from "./precopy-undo.ts";
 import { SetAsidePoints, type Shelf } from "./set-aside.ts";
 import { keepExport, keepTerms } from "./terms.ts";
@@ -129,9 +130,14 @@ export class IncomingPoints {
     const arriving =
       this.#jobs.list(ARRIVALS, domain).length > 0 && (await presentPoint(metadata, { domain, self }));
     const exact = arriving ? namedPoint(arriving) : await exactPoint(this.#deps, domain);
-    const listed = await this.list(domain);
+    const { point: fallback } = (await fallbackOf(this.#deps, domain)) ?? {};
+    // In post-copy this host owns the VM, and still has the point that its replica had.
+    const newest = fallback && { ...fallback.whole, atMs: fallback.whole.point?.atMs ?? fallback.labelledAt };
+    const listed = newest ? pointsIn({ domain, keep: 1, newest, older: [] }) : await this.list(domain);
     const write =
-      exact === undefined && listed.length > 0 ? await foreignWriteOf(this.#deps, domain) : undefined;
+      exact === undefined && listed.length > 0 && !fallback
+        ? await foreignWriteOf(this.#deps, domain)
+        : undefined;
     const points = listed.map(
       (point): HeldPoint => (write?.isWritten ? { ...point, isChanged: true } : point),
     );

@@ -46,6 +46,7 @@ import {
 } from "./copy-state.ts";
 import { foreignWriteOf, warningOf } from "./foreign-writes.ts";
 import { Pin, type PinnedPoint, type PinRequest, withSums } from "./point-pins.ts";
+import { fallbackOf } from "./postcopy-undo.ts";
 
 type KeptPointsDeps = CopyStateDeps & { hostName: string; control: Pick<ControlSide, "isPointLost"> };
 
@@ -402,11 +403,12 @@ export class KeptPoints {
     return wholeOf(state);
   }
 
-  /** Deletes the VM's undo logs if this host owns the VM now. */
+  /** Deletes the VM's undo logs if this host owns the VM now, unless they keep its point during post-copy. */
   async forget(domain: string): Promise<void> {
     const { metadata, self, paths } = this.#deps;
     await this.#locked(domain, async () => {
-      if ((await metadata.domains.get(domain))?.owner === self) await removeUndoLogs(paths, domain);
+      if ((await metadata.domains.get(domain))?.owner !== self) return;
+      if ((await fallbackOf(this.#deps, domain)) === undefined) await removeUndoLogs(paths, domain);
     });
   }
 

@@ -1,7 +1,7 @@
 /**
  * Keeps a replica's recovery point usable while a migration writes to the replica (POINTS.md §22.4). Pre-copy counts as
- * a point that arrives: the old contents of each block go to an undo log first. The journal record `owner` ends that. If
- * the migration fails, the replica is left as after an interrupted point.
+ * a point that arrives: the old contents of each block go to an undo log first. If the migration fails, the
+ * replica is left as after an interrupted point. After the handover, `postcopy-undo.ts` continues the logs.
  */
 
 import { randomUUID } from "node:crypto";
@@ -25,6 +25,7 @@ import { CUT_SHORT, overwrittenLabel } from "./copy-labels.ts";
 import { type CopyStateDeps, exactState, hasAllFiles, stateFrom, type WholeState } from "./copy-state.ts";
 import { foreignWriteOf } from "./foreign-writes.ts";
 import type { KeptPoints } from "./kept-points.ts";
+import { type Fallback, noteFallback, withoutWayBack } from "./postcopy-undo.ts";
 
 export type PrecopyUndoDeps = CopyStateDeps & {
   kept: KeptPoints;
@@ -79,9 +80,10 @@ export class PrecopyUndo {
   readonly #name: string;
   readonly #meter: SpaceMeter;
   #edit: CopyEdit | undefined;
-  /** Per disk of the migration: whether it has an undo log. */
-  #isLogged: readonly boolean[] = [];
+  /** The names of the migration's disks. */
+  #names: readonly string[] = [];
   readonly #saving = new Set<Promise<void>>();
+  #fallback: Fallback | undefined;
   #givingUp: Promise<void> | undefined;
 
   private constructor(deps: PrecopyUndoDeps, replica: Replica) {
@@ -114,6 +116,11 @@ export class PrecopyUndo {
     return this.#givingUp === undefined;
   }
 
+  /** The point for the time after the handover, once the logs are open. */
+  get fallback(): Fallback | undefined {
+    return this.keepsPoint ? this.#fallback : undefined;
+  }
+
   /** Stores that the replica is being written. Call this before its files or their records change. */
   async begin(edit: CopyEdit): Promise<void> {
     if (!this.keepsPoint) return;
@@ -128,7 +135,7 @@ export class PrecopyUndo {
    */
   async open(
     vbds: readonly VbdRecord[],
-    replaced: readonly string[],
+    { replaced, migration }: { replaced: readonly string[]; migration: string },
   ): Promise<{ domain?: DomainRecord } | undefined> {
     const { known, files } = this.#replica;
     const fileOf = (name: string): VbdRecord | undefined =>
@@ -136,20 +143,24 @@ export class PrecopyUndo {
     if (vbds.some(({ name, path }) => (fileOf(name)?.path ?? path) !== path))
       await this.giveUp("a disk of the replica gets another file");
     if (!this.keepsPoint) return undefined;
-    this.#isLogged = vbds.map(({ name }) => fileOf(name) !== undefined);
+    const sized = known.vbds.map((vbd) => {
+      const { sizeBytes } = vbds.find(({ name }) => name === vbd.name && !replaced.includes(name)) ?? vbd;
+      return { ...vbd, sizeBytes };
+    });
+    this.#names = vbds.map(({ name }) => name);
+    const disks = vbds.flatMap(({ name }) => (fileOf(name) === undefined ? [] : [name]));
+    const point = this.#edit?.record as Required<PointRecord>;
+    this.#fallback = { migration, known: { ...known, vbds: sized }, disks, point };
     try {
       await this.#edit!.openLogs(
         this.#name,
         vbds.map((vbd) => fileOf(vbd.name) && vbd),
       );
+      await noteFallback(this.#deps, this.#fallback);
     } catch (error) {
       await this.#withoutLog(`its undo log cannot be created: ${messageOf(error)}`);
       return undefined;
     }
-    const sized = known.vbds.map((vbd) => {
-      const { sizeBytes } = vbds.find(({ name }) => name === vbd.name && !replaced.includes(name)) ?? vbd;
-      return { ...vbd, sizeBytes };
-    });
     return haveSameVbds(known, { vbds: sized }) ? {} : { domain: { ...known, vbds: sized } };
   }
 
@@ -159,7 +170,7 @@ export class PrecopyUndo {
    */
   async save(vbd: VbdIndex, store: BlockStore, runs: readonly BlockRun[]): Promise<void> {
     const log = this.#edit?.logs[vbd]?.log;
-    if (!this.keepsPoint || !this.#isLogged[vbd]) return this.#givingUp;
+    if (!this.keepsPoint || !this.#fallback?.disks.includes(this.#names[vbd]!)) return this.#givingUp;
     assert(log !== undefined, "a block arrives after the undo logs were closed");
     const unsaved = runs.filter((run) => !log.has(run));
     if (unsaved.length === 0) return;
@@ -216,8 +227,12 @@ export class PrecopyUndo {
     const { domain, whole } = this.#replica.point;
     await this.close();
     // The point's record counts as long as the label has its time.
-    const updatedAt = Math.max(clock.wallMs(), ((await metadata.points.get(domain))?.labelledAt ?? 0) + 1);
-    await kept.commit(domain, { replicas: [overwrittenLabel({ domain, host: self, updatedAt }, whole)] });
+    const record = await metadata.points.get(domain);
+    const updatedAt = Math.max(clock.wallMs(), (record?.labelledAt ?? 0) + 1);
+    await kept.commit(domain, {
+      replicas: [overwrittenLabel({ domain, host: self, updatedAt }, whole)],
+      ...(record && { point: withoutWayBack(record) }),
+    });
     const point = nameOfState(whole);
     log.warn("a migration overwrites a recovery point, which is lost if the migration fails", {
       domain,

@@ -62,7 +62,7 @@ export class Machine {
       }
       const written = real.readFileSync(path);
       // `replaceFile` has synced its file through a handle, which is not watched.
-      if (written.equals(synced) || path.endsWith(".json")) continue;
+      if (written.equals(synced) || /\.json$|~migration/.test(path)) continue;
       // A vbd's new size is synced before it is used.
       const isLog = path.includes(".undo-");
       const found = Buffer.alloc(isLog && random.chance(50) ? synced.length : written.length);

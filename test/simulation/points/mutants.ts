@@ -18,6 +18,12 @@ export const POINT_MUTANTS: readonly Mutant[] = [
     replace: "await this.#writer.idle();",
   },
   {
+    name: "a write in post-copy passes no undo log",
+    file: "node/data/replicas/postcopy-undo.ts",
+    find: "this.#isOver || shared.log.has(run)",
+    replace: "true",
+  },
+  {
     name: "a cut point is not undone",
     file: `${FOLDER}/kept-points.ts`,
     find: "(undo) => undo.rollBack(store, tellReaders)",

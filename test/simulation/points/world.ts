@@ -1,6 +1,6 @@
 /**
  * Three hosts protect one domain. Its guest writes, also while points are sent; disks grow; links are cut; daemons are killed
- * and machines lose power at any write; migrations fail in pre-copy; hosts adopt the domain from any point, while its former owner runs on or comes back.
+ * and machines lose power at any write; migrations fail in pre-copy, or lose their source in post-copy; hosts adopt the domain from any point, while its former owner runs on or comes back.
  * In some worlds the guest uses its disks directly (`direct-guest.ts`), and its tracker may get lost.
  *
  * After each step: every point that a host lists has the disks of its instant; no point that was promised is gone; and a
@@ -12,11 +12,21 @@ import { makeDomainFolder } from "../../../node/config/host-paths.ts";
 import type { Attachment, Copies } from "../../../node/data/attachment/attachment.ts";
 import { resizeVbd } from "../../../node/data/domains/changes/resize-vbd.ts";
 import { identified } from "../../../node/data/domains/disks/vbd-identity.ts";
+import {
+  destinationCommit,
+  knownBefore,
+} from "../../../node/data/migration/destination/destination-commits.ts";
+import type {
+  DomainReception,
+  IncomingDomain,
+} from "../../../node/data/migration/destination/incoming-domain.ts";
 import type { PinnedPoint } from "../../../node/data/replicas/point-pins.ts";
 import { runningDisks } from "../../../node/data/snapshot/disks.ts";
 import type { HeldPoint } from "../../../node/ipc/held-points.ts";
+import { BlockBitmap } from "../../../protocol/block-bitmap.ts";
 import { BLOCK_SIZE_BYTES, blockCountOf } from "../../../protocol/units.ts";
 import { FileBlockStore } from "../../../storage/blocks/file-block-store.ts";
+import { hasMigration } from "../../../storage/metadata/journal-queries.ts";
 import type { DomainRecord, VbdRecord } from "../../../storage/metadata/records.ts";
 import { MemoryHub } from "../../node/transport/memory-network.ts";
 import { Prng } from "../prng.ts";
@@ -48,9 +58,18 @@ export type Counts = Record<
   | "olderAdoptions"
   | "returns"
   | "failedMigrations"
+  | "lostSources"
   | "bases",
   number
 >;
+
+type Precopy = {
+  incoming: IncomingDomain;
+  reception: DomainReception;
+  copies: Copies;
+  missing: BlockBitmap[];
+  isHandedOver: boolean;
+};
 
 export class World {
   readonly lines: string[] = [];
@@ -65,6 +84,7 @@ export class World {
     olderAdoptions: 0,
     returns: 0,
     failedMigrations: 0,
+    lostSources: 0,
     bases: 0,
   };
   readonly #random: Prng;
@@ -168,6 +188,7 @@ export class World {
       for (let left = random.between(0, 3); left > 0; left--) await this.#write(each);
     if (this.#hasMigrations && host !== this.#owner && random.chance(30))
       return this.#mortally(host, () => this.#failMigration(host));
+    if (this.#hasMigrations && host !== this.#owner && random.chance(12)) return this.#loseSource(host);
     const choice = random.between(0, 99);
     if (choice < 52 || this.counts.points < 2)
       return this.#mortally(random.pick(this.#hosts), () => this.#sendPoints());
@@ -299,6 +320,75 @@ export class World {
 
   /** A migration to the host overwrites some blocks of its replica with those of the running domain, and is aborted. */
   async #failMigration(host: Host): Promise<void> {
+    await this.#precopy(host, async () => {
+      this.lines.push(`a migration to ${host.name} fails`);
+      this.counts.failedMigrations += 1;
+    });
+  }
+
+  /** A migration to the host is handed over. Its guest writes, and blocks arrive, but not all. The host adopts its point. */
+  async #loseSource(host: Host): Promise<void> {
+    await this.#pins.get(host)?.release();
+    this.#pins.delete(host);
+    const [point] = await host.points.list(ID);
+    let incoming: IncomingDomain | undefined;
+    await this.#mortally(host, () =>
+      this.#precopy(host, async (begun) => {
+        this.lines.push(`a migration to ${host.name} loses its source`);
+        const { reception, copies, missing } = begun;
+        incoming = begun.incoming;
+        await reception.keepMissing(missing);
+        const facts = {
+          self: host.name,
+          nowMs: ++this.#nowMs,
+          before: await knownBefore({ ...host, self: host.name }, ID),
+        };
+        const { migration, source, domain, generation } = incoming;
+        const record = { phase: "owner", migration, source, domain, generation } as const;
+        await host.metadata.journal.commit(destinationCommit(ID, record, { ...facts, prepared: undefined }));
+        begun.isHandedOver = true;
+        await this.#postcopy(host, reception, copies);
+      }),
+    );
+    const isInPostCopy = (): Promise<boolean> => hasMigration(host.metadata, "holdsOwnDisks", ID);
+    if (!(await isInPostCopy())) return;
+    if (host.domains.vbds.attachment(ID) === undefined)
+      await this.#mortally(host, () => this.#postcopy(host, host.reception(incoming!), undefined));
+    const word = { reason: "lost", user: "sim", heard: this.#generation, rival: undefined };
+    while ((await isInPostCopy()) || !(await this.#owned(host))) {
+      const isSourceLost = await isInPostCopy();
+      const [newest] = (await host.points.held(ID)).points;
+      demand(newest?.name === point!.name, `${host.name} has lost its point in post-copy`);
+      await this.#mortally(host, () => host.recovery.adopt(ID, { ...word, isSourceLost }));
+    }
+    this.#truth.check(host.name, point!, host.disks());
+    this.#listed.set(host, []);
+    this.#promised.delete(host);
+    this.counts.lostSources += 1;
+    [this.#owner, this.#generation] = [host, (await this.#owned(host))!.generation];
+    await this.#noteDisks(host);
+  }
+
+  /** The first block of each disk never arrives. */
+  async #postcopy(host: Host, reception: DomainReception, copies: Copies | undefined): Promise<void> {
+    await reception.resume(copies, { needBlocks: () => undefined, nothingMissing: () => undefined });
+    await host.points.changed(ID);
+    const attachment = host.domains.vbds.attachment(ID)!;
+    for (const [vbd, disk] of this.#owner.disks().entries()) {
+      for (let start = 1; (start + 1) * BLOCK_SIZE_BYTES <= disk.length; start++) {
+        const offset = start * BLOCK_SIZE_BYTES;
+        const data = disk.subarray(offset, offset + BLOCK_SIZE_BYTES);
+        if (this.#random.chance(40))
+          await attachment.arrive(vbd, { runs: [{ start, count: 1 }], zeroes: [], data });
+        if (this.#random.chance(40))
+          await attachment.store(vbd).write(offset, Buffer.alloc(BLOCK_SIZE_BYTES, `${this.#random.u32()}`));
+        if (this.#random.chance(20)) await attachment.flush();
+      }
+    }
+  }
+
+  /** Begins a migration to the host, sends some blocks, and runs `next`. Aborts it, unless that has handed the domain over. */
+  async #precopy(host: Host, next: (begun: Precopy) => Promise<void>): Promise<void> {
     const owner = this.#owner;
     const record = await owner.domains.mine(ID);
     const domain = owner.domains.describe(record);
@@ -307,31 +397,35 @@ export class World {
     const isLarger = ({ name, path }: VbdRecord): boolean =>
       statSync(path).size > domain.vbds.find((vbd) => vbd.name === name)!.sizeBytes;
     if ((await host.points.list(ID)).length === 0 || vbds.some(isLarger)) return;
-    this.lines.push(`a migration to ${host.name} fails`);
     await host.points.settle(ID);
     const { generation } = record;
-    const reception = host.reception({
-      migration: "m",
+    const incoming = {
+      migration: `m${this.#nowMs}`,
       generation,
       domain,
       state: "running",
       source: owner.name,
-    });
+    } as const;
+    const reception = host.reception(incoming);
     reception.undo = await host.points.precopyUndo(domain);
     demand(reception.undo !== undefined, `${host.name} does not keep its point in a migration`);
     let copies: Copies | undefined;
+    let begun: Precopy | undefined;
     try {
       copies = await reception.openCopies([]);
+      const missing = domain.vbds.map(({ sizeBytes }) => BlockBitmap.full(blockCountOf(sizeBytes)));
       for (const [vbd, disk] of owner.disks().entries()) {
         for (let start = 0; start < blockCountOf(disk.length); start++) {
           const data = disk.subarray(start * BLOCK_SIZE_BYTES, (start + 1) * BLOCK_SIZE_BYTES);
-          if (this.#random.chance(50))
-            await copies.arrive(vbd, { runs: [{ start, count: 1 }], zeroes: [], data });
+          if (!this.#random.chance(50)) continue;
+          await copies.arrive(vbd, { runs: [{ start, count: 1 }], zeroes: [], data });
+          if (start > 0) missing[vbd]!.deleteRange(start, 1);
         }
       }
-      this.counts.failedMigrations += 1;
+      begun = { incoming, reception, copies, missing, isHandedOver: false };
+      await next(begun);
     } finally {
-      await reception.closeCopies(copies).finally(() => copies?.close());
+      if (!begun?.isHandedOver) await reception.closeCopies(copies).finally(() => copies?.close());
     }
   }
 

@@ -62,7 +62,7 @@ function kindOf(path: string): FileKind | undefined {
   if (name.endsWith(".sums")) return "sums";
   if (name.endsWith(".sojourn")) return "export";
   if (name.startsWith("backup.json")) return "list";
-  if (name.includes(".undo-")) return "point";
+  if (name.includes(".undo-") && !name.startsWith("~")) return "point";
   if (!/\.(raw|qcow2)$/.test(name)) return undefined;
   return path.includes(`/${SET_ASIDE_PREFIX}`)
     ? "set-aside"

@@ -135,6 +135,10 @@ export class DestinationDriver {
     return this.#machine.state;
   }
 
+  get isConnected(): boolean {
+    return this.#session !== undefined;
+  }
+
   async start(effects: readonly DestinationEffect[]): Promise<void> {
     await this.#machine.begin(effects);
     this.#deps.changed(this.state);
@@ -225,7 +229,7 @@ export class DestinationDriver {
     await this.#memory.read(attempt, offset, frames);
   }
 
-  /** Tells the source of a point that pre-copy overwrites, unless older ones were named already. */
+  /** Tells the source of a point that the migration overwrites, unless older ones were named already. */
   pointsLost(lost: PointsLost): void {
     this.#pointsLost ??= lost;
     this.#session?.send({ type: "points-lost", ...this.#pointsLost });

@@ -48,6 +48,7 @@ import type { Hooks } from "../../hooks/hooks.ts";
 import { CopyEdit } from "../../replicas/copy-edit.ts";
 import { createFiles, placeFiles } from "../../replicas/copy-files.ts";
 import { CUT_SHORT, isFirstAttempt, restoredLabel } from "../../replicas/copy-labels.ts";
+import { PostcopyUndo, type SourceLink } from "../../replicas/postcopy-undo.ts";
 import type { PrecopyUndo } from "../../replicas/precopy-undo.ts";
 import type { ReceptionRoom } from "../../transfer/reception-room.ts";
 import type { DestinationDeps, ResumeHooks, TrustedCopy } from "./destination-deps.ts";
@@ -86,6 +87,8 @@ export class DomainReception {
   doubt: string | undefined;
   /** Set if this host's replica has a recovery point, which has to outlast a failure of the migration. */
   undo: PrecopyUndo | undefined;
+  /** Set when the migration has its driver. */
+  source: SourceLink = { isUp: () => false, pointsLost: () => {} };
   /** The sums of the arriving disks. A restart of the daemon loses them. */
   sums: DiskSums | undefined;
   trusted: readonly TrustedCopy[] = [];
@@ -101,6 +104,7 @@ export class DomainReception {
   #copies: CopyAttachment | undefined;
   /** The checksum file of each disk. */
   #sumFiles: readonly SumFile[] = [];
+  #postcopyUndo: Promise<PostcopyUndo | undefined> | undefined;
   #hasWritten = false;
   /** True if this process has received the guest's memory. */
   #hasReceivedGuest = false;
@@ -144,7 +148,7 @@ export class DomainReception {
 
   async #openCopies(choices: readonly SyncChoice[]): Promise<Copies> {
     const { metadata, paths, domains } = this.#deps;
-    const { domain } = this.#incoming;
+    const { domain, migration } = this.#incoming;
     const hypervisor = domains.hypervisor(domain.hypervisor);
     this.#choices = choices;
     makeDomainFolder(paths, domain.id);
@@ -160,7 +164,7 @@ export class DomainReception {
     const keeping = this.doubt === undefined ? undefined : await this.#reasonToKeep(this.doubt);
     const vbds = await placeFiles(this.#deps, domain, { keeping });
     // Checksums outlast a crash only with undo logs, which name the blocks that have changed.
-    const changes = (await this.undo?.open(vbds, replaced)) ?? { sums: await sums.atRest([]) };
+    const changes = (await this.undo?.open(vbds, { replaced, migration })) ?? { sums: await sums.atRest([]) };
     await metadata.journal.commit({ vbds, ...changes });
     // Create the new files after their records: after a crash in between, `restoreKept` finds and deletes them.
     const created = await createFiles(this.#deps, vbds);
@@ -174,7 +178,6 @@ export class DomainReception {
     for (const [vbd, { path }] of vbds.entries())
       if (choices[vbd]?.rung === "hashes") await dropPageCache(path);
     const { room } = this.#deps;
-    const { migration } = this.#incoming;
     room.begin(
       migration,
       vbds.map(({ path }) => path),
@@ -445,6 +448,8 @@ export class DomainReception {
     const staged = this.#staged;
     this.#staged = undefined;
     if (staged !== undefined) await this.#deps.domains.vbds.unstage(staged);
+    // Pre-copy may go on, and give the point up.
+    this.#postcopyUndo = undefined;
     await this.#closeBegun();
     // Let the hypervisor connect to the disk exports again: the memory stream may go on, or a new process may start.
     if (this.#reserved !== undefined)
@@ -540,11 +545,26 @@ export class DomainReception {
         this.#begun.delete(vbd);
         return presence;
       },
+      undo: async (vbd, file) =>
+        (await this.#undoOfPostcopy())?.over(this.#incoming.domain.vbds[vbd]!.name, file) ?? file,
       pull: (vbd, runs) => hooks.needBlocks({ type: "need-blocks", vbd, runs }),
       received: (vbd, blocks) => this.#sumReceived(vbd, blocks),
       complete: () => hooks.nothingMissing(),
       superseding: () => this.#deps.faults.point("destination-superseding-write"),
     };
+  }
+
+  /** Asks the records only after a restart of the daemon, because the frozen guest waits. */
+  #undoOfPostcopy(): Promise<PostcopyUndo | undefined> {
+    const { fallback } = this.undo ?? {};
+    this.#postcopyUndo ??=
+      this.#copies === undefined
+        ? PostcopyUndo.resume(this.#deps, this.#incoming.domain.id, this.source).catch((error: unknown) => {
+            this.#postcopyUndo = undefined;
+            throw error;
+          })
+        : Promise.resolve(fallback && new PostcopyUndo(this.#deps, fallback, this.source));
+    return this.#postcopyUndo;
   }
 
   #sumReceived(vbd: VbdIndex, { runs, zeroes, data }: ArrivedBlocks): void {
@@ -575,10 +595,11 @@ export class DomainReception {
       );
   }
 
-  /** Post-copy is over, and all blocks are on disk: seal their sums, and delete the records of missing blocks. */
+  /** Post-copy is over, and all blocks are on disk: seal their sums, and delete the logs of the migration. */
   async forgetMissing(): Promise<void> {
     const { paths, domains } = this.#deps;
     const { domain } = this.#incoming;
+    await (await this.#postcopyUndo)?.end();
     await this.#sealSums();
     for (const { name } of domain.vbds) await rm(paths.presenceLog(domain.id, name), { force: true });
     await domains.hypervisor(domain.hypervisor).manager?.hasAllBlocks(domain);

@@ -321,7 +321,7 @@ export class IncomingMigrations {
         faults: deps.faults,
         examine: async () => {
           const found = await this.#examineFor(reception, incoming, over.signal);
-          if (reception.undo !== undefined) reception.undo.onLost = (lost) => driver.pointsLost(lost);
+          if (reception.undo !== undefined) reception.undo.onLost = reception.source.pointsLost;
           return found;
         },
         ...resourcesOf(reception),
@@ -381,6 +381,7 @@ export class IncomingMigrations {
         },
       },
     );
+    reception.source = { isUp: () => driver.isConnected, pointsLost: (lost) => driver.pointsLost(lost) };
     this.#drivers.set(migration, driver);
     return driver;
   }

@@ -63,6 +63,7 @@ beforeEach(async () => {
       },
       retire: async () => {},
       abandonPostCopy: async () => [],
+      fallback: async () => undefined,
       carryOut: async () => ({ isStale: true }) as const,
       carryOutAlone: async () => {
         did.push("booted");

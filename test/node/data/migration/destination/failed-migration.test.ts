@@ -165,13 +165,124 @@ test("a second migration does not send again what a long one has brought, and st
   expect((await beta.disk(id)).equals(atPoint)).toBe(true);
 });
 
-test("the undo logs end with the handover", async () => {
+test("the undo logs end with the last block", async () => {
   const { alpha, beta, id } = await replicated();
   await alpha.migrate(id, beta);
-  await beta.parts.points.changed(id);
   expect([await pointsOn(beta, id), undoLogsOn(beta, id)]).toEqual([[], []]);
   await beta.restart();
   expect(await firstBytes(beta, id)).toEqual(LATER);
+});
+
+/** The source is killed after the handover. Beta runs the VM, and lacks blocks. */
+async function lostInPostCopy(stage: Stage): Promise<Stage> {
+  const { alpha, beta, id } = stage;
+  writeAtFreeze(stage);
+  await killAt(stage, alpha, "source-postcopy");
+  await expect.poll(() => beta.parts.migrations.incoming(id)?.phase, { interval: 5 }).toBe("post-copy");
+  return stage;
+}
+
+const DISK_AT_POINT = Buffer.alloc(1 << 20).fill(1, 0, 2 * BLOCK_SIZE_BYTES);
+
+test.each(["goes on", "is restarted", "is killed"])(
+  "if the source is lost in post-copy, and the destination %s, the VM boots from the point",
+  async (event) => {
+    const { beta, id } = await lostInPostCopy(await replicated());
+    await beta.write(id, { block: 0, byte: 8 });
+    if (event !== "goes on") {
+      await (event === "is killed" ? beta.kill() : beta.stop());
+      await beta.start();
+      await expect.poll(() => beta.parts.migrations.incoming(id)?.phase, { interval: 5 }).toBe("post-copy");
+    }
+    await beta.parts.points.changed(id);
+    await beta.write(id, { block: 200, byte: 9 });
+    expect(await pointsOn(beta, id)).toEqual(["1.1"]);
+    const incomplete = await beta.disk(id);
+
+    const { did } = await beta.adopt(id, { isSourceLost: true });
+    expect(did).toContain("point 1.1");
+    expect((await beta.disk(id)).equals(DISK_AT_POINT)).toBe(true);
+    expect([beta.hypervisor.guests.get(id), await beta.parts.metadata.journal.list()]).toEqual([
+      "running",
+      [],
+    ]);
+    const aside = /kept aside as (\S+)$/.exec(did)![1]!;
+    expect(readFileSync(aside).equals(incomplete)).toBe(true);
+    expect(await beta.service.domains.leftOver()).toMatchObject([{ path: aside }]);
+  },
+);
+
+test("the point outlasts a destination that is killed at the handover", async () => {
+  const { beta, id } = await killedInPostCopy();
+  beta.hypervisor.guests.clear();
+  await beta.start();
+  await beta.adopt(id, { isSourceLost: true });
+  expect((await beta.disk(id)).equals(DISK_AT_POINT)).toBe(true);
+});
+
+test("the point has its own disks and settings, if the VM has got others since", async () => {
+  const stage = await replicated();
+  const { alpha, beta, id } = stage;
+  await alpha.parts.domains.stop(id);
+  await alpha.service.domains.change({
+    domain: id,
+    memoryBytes: 8 << 20,
+    vbds: [{ name: "data", sizeBytes: 1 << 20 }],
+  });
+  await alpha.parts.domains.start(id);
+  await lostInPostCopy(stage);
+  await beta.adopt(id, { isSourceLost: true });
+  expect(await beta.parts.domains.mine(id)).toMatchObject({ memoryBytes: 4 << 20, vbds: [{ name: "root" }] });
+  expect((await beta.disk(id)).equals(DISK_AT_POINT)).toBe(true);
+});
+
+test("a VM that lacks no block does not go back to the point", async () => {
+  const { beta, id } = await lostInPostCopy(await replicated());
+  beta.process.steps.on = (step) => (step === "destination-before-synchronised-persist" ? "kill" : undefined);
+  await beta.write(id, { block: 0, byte: 8, count: 256 });
+  expect(await beta.service.recovery.fallback(id)).toBeUndefined();
+  await beta.kill();
+});
+
+test("a point whose undo log has missed a write is not offered again", async () => {
+  const { beta, id } = await lostInPostCopy(await replicated());
+  await beta.stop();
+  const name = undoLogsOn(beta, id).find((each) => each.startsWith("~"))!;
+  const path = join(beta.parts.paths.domainFolder(id), name);
+  const note = readFileSync(path);
+  writeFileSync(path, "");
+  await beta.start();
+  await expect.poll(() => beta.parts.migrations.incoming(id)?.phase, { interval: 5 }).toBe("post-copy");
+  await beta.write(id, { block: 0, byte: 8 });
+  writeFileSync(path, note);
+  await expect(beta.adopt(id, { isSourceLost: true })).rejects.toMatchObject({ code: "OWNERSHIP_UNCERTAIN" });
+  expect(await firstBytes(beta, id)).toEqual([8, ...LATER.slice(1)]);
+});
+
+test("without spare space in post-copy, the point gives way only while the source is connected", async () => {
+  const stage = await lostInPostCopy(await replicated());
+  const { beta, id } = stage;
+  await beta.restart();
+  await expect.poll(() => beta.parts.migrations.incoming(id)?.phase, { interval: 5 }).toBe("post-copy");
+  beta.process.limits.freeBytesMin = Number.MAX_SAFE_INTEGER;
+  await beta.write(id, { block: 0, byte: 8 });
+  expect(await pointsOn(beta, id)).toEqual(["1.1"]);
+  const atEnd = Promise.withResolvers<string[]>();
+  beta.process.steps.on = (step) =>
+    void (step === "destination-before-synchronised-persist" && atEnd.resolve(undoLogsOn(beta, id)));
+  await finishPostCopy(stage);
+  expect(await atEnd.promise).toEqual([]);
+  expect(await firstBytes(beta, id)).toEqual([8, 2, 2, 3]);
+});
+
+test("a host that is fenced in post-copy keeps its point", async () => {
+  const { beta, id } = await lostInPostCopy(await replicated());
+  const asked = await beta.service.recovery.testify(id);
+  const theirs = { ...asked, host: "gamma", claim: { owner: "gamma", generation: 3 }, incoming: undefined };
+  await beta.service.recovery.carryOut(id, { asked, theirs, description: undefined });
+  expect([beta.hypervisor.guests.has(id), await pointsOn(beta, id)]).toEqual([false, ["1.1"]]);
+  await beta.adopt(id);
+  expect((await beta.disk(id)).equals(DISK_AT_POINT)).toBe(true);
 });
 
 test("a disk that has grown since the point does not keep the point from being adopted", async () => {
