@@ -381,6 +381,26 @@ describe.skipIf(LACK !== undefined)(
       },
     );
 
+    it("is exported with its CD, also without a base image", async () => {
+      await create("disc");
+      await sojourn(alpha, `destroy ${vm}`);
+      const cd = randomBytes(33 * 2048).fill("CD001", 0x8001, 0x8006);
+      writeFileSync(libvirt.path("alpha", `${IMAGES}/disc.iso`), cd);
+      await edit(
+        "</devices>",
+        `<disk type='file' device='cdrom'><driver type='raw'/><source file='${IMAGES}/disc.iso'/><target dev='hdc'/></disk></devices>`,
+      );
+      expect(await sojourn(alpha, `export ${vm} /var/tmp/disc`)).not.toContain("warning");
+      writeFileSync(
+        libvirt.path("beta", "/var/tmp/disc"),
+        readFileSync(libvirt.path("alpha", "/var/tmp/disc")),
+      );
+      await sojourn(beta, "import /var/tmp/disc");
+      const isCd = (file: string): boolean =>
+        readFileSync(libvirt.path("beta", `${IMAGES}/${file}`)).equals(cd);
+      expect(layersOn(beta).filter(isCd)).toHaveLength(1);
+    });
+
     it("keeps its older points, and can be adopted while the first point with other disks arrives", async () => {
       await create("adopted");
       await point({ keep: 5 });
