@@ -289,6 +289,7 @@ export const UNGATED: Record<string, readonly string[]> = {
     "hypervisors/kernel/tracker/build",
     "hypervisors/kernel/write-tracker",
     "hypervisors/libvirt-starts",
+    "hypervisors/libvirt/defined-marks",
     "hypervisors/libvirt/earlier-stays",
     "hypervisors/libvirt/elsewhere",
     "hypervisors/libvirt/restore-pipe",

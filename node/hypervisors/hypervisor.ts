@@ -221,8 +221,15 @@ export type RestingDomains = {
   leaves(spec: DomainSpec): Promise<void>;
   /** Like `leaves`, but keeps the list of old disks if the VM has left already. */
   staysAway(spec: DomainSpec): Promise<void>;
-  /** Creates the VM's folder if it is missing or damaged. Without it, a running guest counts as off. */
-  ensureFolder(spec: DomainSpec): Promise<void>;
+  /**
+   * Call this at the daemon's start for each VM that this host owns. Creates the VM's folder if it is missing or damaged.
+   * Without it, a running guest counts as off.
+   */
+  findsOwned(spec: DomainSpec): Promise<void>;
+  /** Throws HYPERVISOR_BAD_SPEC if the other program would refuse the definition in these settings. */
+  refuseUndefinable(config: string): Promise<void>;
+  /** Call this when a restore has replaced the VM's disks here. It then keeps the settings that belong to this host. */
+  keepHostSettings(spec: DomainSpec): Promise<void>;
   /** Looks in the other program for a VM with the same name or UUID. Returns its name, or undefined. */
   namesakeOf(config: string): Promise<string | undefined>;
   /** Undoes `leaves`: the VM remains here after all. */
@@ -331,6 +338,11 @@ export interface Manager {
   readonly resting: RestingDomains;
   readonly overlays: ManagedOverlays;
   readonly machines: ManagedMachines;
+  /**
+   * Returns the settings of a VM that is being registered. Calls `note` if the VM can be saved but cannot migrate. Throws
+   * HYPERVISOR_IMMOVABLE if one of its disks cannot be saved.
+   */
+  firstSettings(spec: DomainSpec, note: (text: string) => void): Promise<string>;
   /** Returns the UUID by which the manager knows the VM. */
   uuidOf(config: string): string;
   /** Returns the process of the VM's guest; undefined if it has none that can be seen. */
@@ -353,7 +365,7 @@ export interface Manager {
   guestStatus(id: string, uuid: string): Promise<DomainStatus>;
   /** True if the running guest's process is connected to one of the exports in `spec`. */
   usesExports(spec: DomainSpec): Promise<boolean>;
-  /** Throws HYPERVISOR_IMMOVABLE if the VM's disks or snapshots no longer match the migration's `config`. */
+  /** Throws HYPERVISOR_IMMOVABLE if the VM's disks, settings or snapshots no longer match the migration's `config`. */
   refuseLateChanges(config: string): Promise<void>;
   /**
    * Returns where the file of an arriving disk is created, because the manager's guests cannot open the data folder.

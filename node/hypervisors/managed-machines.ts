@@ -28,8 +28,8 @@ export interface ManagedMachines {
    */
   disksOf(vm: RecordedMachine): Promise<ManagedDisk[] | undefined>;
   /**
-   * Returns settings that any host accepts, with exactly the recorded disks and no layers. For parts of the VM that
-   * cannot migrate, uses the recorded settings. Throws HYPERVISOR_IMMOVABLE if the guest does not use the recorded
+   * Returns settings that any host accepts, with exactly the recorded disks and no layers. Leaves out the parts of the
+   * VM that cannot migrate, or takes them from the recorded settings. Throws HYPERVISOR_IMMOVABLE if the guest does not use the recorded
    * disks.
    */
   settingsToSave(vm: RecordedMachine): Promise<string>;

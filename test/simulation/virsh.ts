@@ -1,7 +1,7 @@
 /**
  * A person who types commands of `virsh` at any moment. `destroy` and `managedsave` end a guest, and the daemon answers `resume` of a
  * frozen guest by ending it, too. `start` and `migrate` meet libvirt's hook, which lets a domain start only on its owner, with all
- * its blocks, while no migration of its memory runs. `undefine` changes nothing: the daemon defines the domain again.
+ * its blocks, while no migration of its memory runs. `undefine` changes nothing: the person defines the domain again.
  */
 
 import { isBeforeHandover } from "../../protocol/source.ts";

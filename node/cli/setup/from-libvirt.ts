@@ -4,22 +4,23 @@ import { toType } from "../../../protocol/command-text.ts";
 import { isPlainName, nameLike } from "../../../protocol/names.ts";
 import { configuredPath, defaultDataDir } from "../../config/socket-path.ts";
 import type { CreateParams } from "../../contract/api.ts";
-import { qcow2Of } from "../../hypervisors/libvirt/disks.ts";
-import { readDomain } from "../../hypervisors/libvirt/domain-xml.ts";
+import { diskObstacles, disksOf, qcow2Of } from "../../hypervisors/libvirt/disks.ts";
+import { memoryBytesOf } from "../../hypervisors/libvirt/domain-xml.ts";
 import { Libvirt } from "../../hypervisors/libvirt/libvirt.ts";
 import { isRefusal, LibvirtError } from "../../hypervisors/libvirt/libvirt-error.ts";
-import { examineDomain, isForbidden } from "../../hypervisors/libvirt/movable.ts";
+import { immovable } from "../../hypervisors/libvirt/obstacle.ts";
 import type { DomainRef } from "../../hypervisors/libvirt/rpc-protocol.ts";
+import { parseXml } from "../../hypervisors/libvirt/xml.ts";
 import { nearestName } from "../../system/nearest-name.ts";
 import { UsageError } from "../output.ts";
 
 /** Reads the VM's definition from libvirt. `name`: the VM's name in Sojourn, if it differs from libvirt's. */
 export async function readLibvirtDomain(
-  domain: string,
+  wanted: string,
   name?: string,
   libvirt = new Libvirt(configuredPath(defaultDataDir(), "libvirt", "socketFolder")),
 ): Promise<CreateParams> {
-  const { uuid, name: found } = await findDomain(libvirt, domain);
+  const { uuid, name: found } = await findDomain(libvirt, wanted);
   if (name !== undefined && name !== found && (await libvirt.domains()).some((other) => other.name === name))
     throw new UsageError(
       `libvirt has another VM called ${name}, so ${found} cannot get that name. To register both, type ${toType`sojourn create --from-libvirt ${found}`} and ${toType`sojourn create --from-libvirt ${name}`}`,
@@ -29,16 +30,13 @@ export async function readLibvirtDomain(
       `Sojourn's names begin with a letter or digit, and have only letters, digits, ".", "_" and "-". ` +
         `${toType`sojourn create ${nameLike(found)} --from-libvirt ${found.startsWith("-") ? uuid : found}`} gives the VM such a name; libvirt keeps "${found}"`,
     );
-  await examineDomain(libvirt, uuid).catch((error: unknown) => {
-    // Go on if this user lacks permission to read the VM's files: the daemon makes the same check.
-    if (!isForbidden(error)) throw error;
-  });
-  const xml = await libvirt.xml(uuid, { isInactive: true, withSecrets: true });
-  const { name: called, memoryBytes, disks } = readDomain(xml);
+  const domain = parseXml(await libvirt.xml(uuid));
+  const disks = disksOf(domain);
+  for (const { element } of disks) for (const obstacle of diskObstacles(element)) throw immovable(obstacle);
   return {
-    name: name ?? called,
+    name: name ?? found,
     hypervisor: "libvirt",
-    memoryBytes,
+    memoryBytes: memoryBytesOf(domain),
     vbds: disks.map((disk) => ({ name: disk.name, path: disk.path })),
     config: JSON.stringify({ uuid, ...qcow2Of(disks) }),
   };

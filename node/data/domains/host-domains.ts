@@ -251,8 +251,9 @@ export class HostDomains {
         state: "running",
         createdAt: clock.wallMs(),
       };
+      const found = this.vbds.spec(requested, vbds);
       const config = mayBeOpen
-        ? await hypervisor.compatibility?.survey(this.vbds.spec(requested, vbds))
+        ? await (hypervisor.manager?.firstSettings(found, note) ?? hypervisor.compatibility?.survey(found))
         : undefined;
       const surveyed = config === undefined ? requested : withSurvey(hypervisor, requested, config);
       const layers = [...layersIn(overlays), ...(mayBeOpen ? await this.layers.fileLayers(surveyed) : [])];

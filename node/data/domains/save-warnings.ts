@@ -18,7 +18,7 @@ export function saveWarningOf(saved: DomainRecord, obstacle: unknown): SaveWarni
   const says =
     unsaved.length > 0
       ? `${saved.name} is saved without its ${unsaved.length === 1 ? "disk" : "disks"} ${unsaved.join(", ")}: ${reason}`
-      : `${saved.name} cannot migrate, so its disks are saved with the last settings with which it could: ${reason}`;
+      : `${saved.name} cannot migrate, so its disks are saved without the settings that keep it here: ${reason}`;
   return { says, ...(remedy !== undefined && { remedy }), lacksDisk: unsaved.length > 0 };
 }
 

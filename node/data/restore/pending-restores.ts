@@ -245,8 +245,12 @@ export class PendingRestores {
     const hypervisor = domains.hypervisor(record.hypervisor);
     // The VM's manager, such as libvirt, forgets the VM as when it leaves this host, and gets the restored definition
     // as when it arrives.
-    if (hypervisor.manager !== undefined && !isNew) await hypervisor.destroy(record.id);
-    await hypervisor.manager?.resting.arrives(domains.vbds.spec(record, vbds));
+    const spec = domains.vbds.spec(record, vbds);
+    if (hypervisor.manager !== undefined && !isNew) {
+      await hypervisor.manager.resting.keepHostSettings(spec);
+      await hypervisor.destroy(record.id);
+    }
+    await hypervisor.manager?.resting.arrives(spec);
     await domains.store({ domain: record, vbds });
     return notes;
   }

@@ -78,7 +78,7 @@ export async function planRestore(deps: PlanDeps, { state, target, isPoint }: Wi
     "domain" in target
       ? await planOver(deps, { state, stamp, isPoint, id: target.domain })
       : await planNew(deps, { state, stamp, isPoint, ...target });
-  deps.domains.hypervisorFor(plan.record);
+  await deps.domains.hypervisorFor(plan.record).manager?.resting.refuseUndefinable(plan.record.config);
   const images = plan.disks.filter(({ format }) => format === "qcow2").map(({ name }) => name);
   if (images.toSorted().join() !== qcow2Names(plan.record).toSorted().join())
     refuse(

@@ -1,28 +1,36 @@
 /** Defines and undefines VMs in libvirt, so that only the host that has a VM has its definition. */
 
+import { toType } from "../../../protocol/command-text.ts";
 import { messageOf } from "../../../protocol/errors.ts";
 import type { Log } from "../../system/log.ts";
+import { HypervisorError } from "../errors.ts";
 import type { DomainSpec } from "../hypervisor.ts";
+import { refuseUndefinable } from "./accepted-definitions.ts";
 import { parseLibvirtConfig } from "./config.ts";
+import { DefinedMarks } from "./defined-marks.ts";
 import { disksOf } from "./disks.ts";
+import { wasMigrated } from "./domain-state.ts";
 import { withPaths } from "./domain-xml.ts";
 import type { EarlierStays } from "./earlier-stays.ts";
 import { firmwareOf, withNvram } from "./firmware.ts";
 import type { FirmwareStates } from "./firmware-state.ts";
 import { forThisHost } from "./host-parts.ts";
+import { withOwnParts } from "./immovable-parts.ts";
 import { cdsHere } from "./layers.ts";
 import type { Libvirt } from "./libvirt.ts";
 import { isRefusal, unlessRefused } from "./libvirt-error.ts";
 import { refuseOtherDefinition } from "./namesakes.ts";
+import { forVersion } from "./older-libvirt.ts";
 import { refreshPools } from "./pools.ts";
 import { giveSnapshots } from "./snapshots.ts";
 import { withoutVolumes, withVolumes } from "./volumes.ts";
-import { parseXml, textAt, type XmlTree } from "./xml.ts";
+import { parseXml, textAt, type XmlElement } from "./xml.ts";
 
 export type DefinitionsDeps = {
   libvirt: Libvirt;
   states: FirmwareStates;
   stays: EarlierStays;
+  elsewhere: { dataDir: string };
   host: { imageFolder: string };
   /** The folder under which the host's paths are looked up; `/` except in tests. */
   root?: string;
@@ -33,11 +41,13 @@ export class Definitions {
   readonly #libvirt: Libvirt;
   readonly #states: FirmwareStates;
   readonly #stays: EarlierStays;
+  readonly #marks: DefinedMarks;
   readonly #imageFolder: string;
   readonly #root: string | undefined;
   readonly #log: Pick<Log, "warn"> | undefined;
 
-  constructor({ libvirt, states, stays, host, root, log }: DefinitionsDeps) {
+  constructor({ libvirt, states, stays, elsewhere, host, root, log }: DefinitionsDeps) {
+    this.#marks = new DefinedMarks(elsewhere.dataDir);
     this.#libvirt = libvirt;
     this.#states = states;
     this.#stays = stays;
@@ -77,6 +87,10 @@ export class Definitions {
     await this.#states.forgetWritten(uuid);
   }
 
+  refuseUndefinable(config: string): Promise<void> {
+    return refuseUndefinable({ libvirt: this.#libvirt, stays: this.#stays, root: this.#root }, config);
+  }
+
   async namesakeOf(config: string): Promise<string | undefined> {
     const { uuid, definition, xml } = parseLibvirtConfig(config);
     const name = textAt(parseXml(definition || xml), "name");
@@ -90,7 +104,8 @@ export class Definitions {
   async settle(spec: DomainSpec, machine: "xml" | "definition"): Promise<string> {
     const config = parseLibvirtConfig(spec.config);
     const { here, nvram, own } = await this.#placeOf(spec);
-    const placed = here(config[machine]);
+    const adapted = here(config[machine]);
+    const placed = machine === "definition" && own !== undefined ? withOwnParts(adapted, own) : adapted;
     // A guest that is being received opens its disks by their paths, so that it does not depend on a pool.
     const xml = machine === "xml" ? withoutVolumes(placed) : await withVolumes(this.#libvirt, placed, own);
     await this.#states.write(config.uuid, config.state, nvram);
@@ -103,36 +118,76 @@ export class Definitions {
    */
   async #placeOf(
     spec: DomainSpec,
-  ): Promise<{ here(machine: string): string; nvram: string; own: XmlTree | undefined }> {
+  ): Promise<{ here(machine: string): string; nvram: string; own: XmlElement | undefined }> {
     const { uuid } = parseLibvirtConfig(spec.config);
     const own = this.#stays.definitionOf(uuid, spec);
     const nvram = this.#states.nvramOf(uuid, own && firmwareOf(own));
     const paths = new Map(spec.vbds.map(({ name, path = "" }) => [name, path]));
     const host = { own, root: this.#root };
-    const withCds = await cdsHere(spec.config, { imageFolder: this.#imageFolder, root: this.#root });
+    const withCds = await cdsHere(spec.config, { imageFolder: this.#imageFolder, ...host });
+    const version = await this.#libvirt.version();
     const here = (machine: string): string =>
-      withCds(withNvram(withPaths(forThisHost(machine, host), paths), nvram));
+      withCds(withNvram(withPaths(forVersion(forThisHost(machine, host), version), paths), nvram));
     return { nvram, own, here };
   }
 
   /**
    * Gives libvirt the VM's definition, with the paths that its disks have here. Keeps a definition that libvirt has
-   * already, unless the VM is new here.
+   * already, unless the VM is new here. Throws HYPERVISOR_PROCESS_FAILED if an operator has taken the VM from libvirt.
    */
   async give(spec: DomainSpec, { isNew }: { isNew: boolean }): Promise<void> {
     const { uuid, autostart } = parseLibvirtConfig(spec.config);
-    if (!isNew && (await unlessRefused(this.#libvirt.isPersistent(uuid), "noDomain"))) return;
+    if (!isNew && (await this.notice(uuid))) return this.#refuseMigrated(spec, uuid);
+    if (!isNew && (await this.#marks.has(uuid))) return this.#refuseUndefined(spec, uuid);
     // Refresh first: a disk can be a volume only if its pool lists it.
     await refreshPools(this.#libvirt, spec);
     await this.#libvirt.define(await this.settle(spec, "definition"));
+    await this.#marks.set(uuid);
     await this.#libvirt.setAutostart(uuid, autostart);
     const { here } = await this.#placeOf(spec);
     for (const reason of await giveSnapshots(this.#libvirt, spec.config, (xml) => withoutVolumes(here(xml))))
       this.#log?.warn("libvirt refused to define a snapshot of a migrated VM", { domain: spec.id, reason });
   }
 
+  /** Returns true if libvirt has the VM's definition. From then on, `give` does not define the VM for a mere start. */
+  async notice(uuid: string): Promise<boolean> {
+    if (!(await unlessRefused(this.#libvirt.isPersistent(uuid), "noDomain"))) return false;
+    await this.#marks.set(uuid);
+    return true;
+  }
+
+  async #refuseMigrated({ name }: DomainSpec, uuid: string): Promise<void> {
+    if (!(await wasMigrated(this.#libvirt, uuid))) return;
+    const reason = `\`virsh migrate\` has moved its guest to another host, so it could run twice. ${toType`sojourn release ${name}`} forgets it here; if that guest has ended, and the disks here are the right ones, ${toType`virsh start ${uuid}`} boots them`;
+    throw new HypervisorError({ code: "HYPERVISOR_PROCESS_FAILED", reason });
+  }
+
+  async #refuseUndefined(spec: DomainSpec, uuid: string): Promise<never> {
+    const path = await this.#marks.offer(uuid, await this.settle(spec, "definition"));
+    const reason = `libvirt no longer has this VM. If \`virsh migrate\` has moved it, or it is not needed, ${toType`sojourn release ${spec.name}`} forgets it. Otherwise ${toType`sojourn restore ${spec.name} --from FOLDER`} brings back a backup, or ${toType`virsh define ${path}`} the settings that Sojourn has last read, which lack later edits`;
+    throw new HypervisorError({ code: "HYPERVISOR_PROCESS_FAILED", reason });
+  }
+
+  /**
+   * Call this when a restore has replaced the disks of a VM that stays on this host, before libvirt forgets it. The VM then
+   * keeps the settings that belong to this host (host-parts.ts). Idempotent.
+   */
+  async keepHostSettings(spec: DomainSpec): Promise<void> {
+    const { uuid } = parseLibvirtConfig(spec.config);
+    const asking = this.#libvirt.xml(uuid, { isInactive: true, withSecrets: true });
+    const definition = (await unlessRefused(asking, "noDomain")) ?? this.#stays.textOf(uuid, spec);
+    if (definition !== undefined) await this.#stays.remember(uuid, spec, definition);
+  }
+
+  /** Call this when Sojourn forgets the VM on this host. */
+  async forget(uuid: string): Promise<void> {
+    await this.#stays.forget(uuid);
+    await this.#marks.clear(uuid);
+  }
+
   /** Makes libvirt forget a VM that has left this host. Throws if libvirt does not answer. */
   async take(uuid: string): Promise<void> {
+    await this.#marks.clear(uuid);
     const definition = await unlessRefused(this.#libvirt.xml(uuid, { isInactive: true }));
     if (definition === undefined) return;
     await this.#states.putAway(uuid, firmwareOf(parseXml(definition)));

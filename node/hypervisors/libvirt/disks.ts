@@ -10,6 +10,17 @@ import { attributeAt, elementsAt, parseXml, textAt, type XmlElement } from "./xm
 /** `name`: the device's name, such as `vda`. Sojourn uses the same name for the disk. */
 export type XmlDisk = { name: string; path: string; isQcow2: boolean; element: XmlElement };
 
+/** Removing `<encryption>` alone would leave the guest with ciphertext. */
+export const DECRYPT =
+  "shut the guest down, decrypt the disk into a new file with its passphrase (`qemu-img convert --object secret,… --image-opts`), and replace both the disk and its <encryption> with `virsh edit`. The guest can encrypt its data itself";
+
+/** The elements that tie a disk to its host, each with its remedy. */
+const FIXED_BY = {
+  transient: `${TAKE_OUT}; the disk then keeps the guest's writes`,
+  shareable: `if no other VM uses this disk, ${TAKE_OUT}`,
+  mirror: "wait until libvirt's block job has ended; `virsh blockjob` shows it",
+};
+
 export function disksOf(domain: XmlElement): XmlDisk[] {
   return elementsAt(domain, "devices", "disk")
     .filter(isDisk)
@@ -30,6 +41,8 @@ export function* diskObstacles(disk: XmlElement): Generator<Obstacle> {
       remedy: "use `device='disk'`",
     };
   const format = attributeAt(disk, "type", "driver");
+  for (const element of [...elementsAt(disk, "encryption"), ...elementsAt(disk, "source", "encryption")])
+    yield { element, why: "a disk that libvirt decrypts cannot migrate yet", remedy: DECRYPT };
   yield* otherFilesOf(disk);
   const path = type === "file" ? source?.attributes.file : source?.attributes.dev;
   if (type === "volume") {
@@ -58,9 +71,10 @@ export function* diskObstacles(disk: XmlElement): Generator<Obstacle> {
       "shut the guest down, convert the disk with `qemu-img convert -O raw`, and set the new file with `virsh edit`";
     yield { element, why: "a read-only disk can migrate only if it is a raw file", remedy };
   }
-  const fixed = ["transient", "shareable", "encryption", "mirror"];
-  for (const element of disk.children.filter(({ name }) => fixed.includes(name)))
-    yield { element, why: `a disk with <${element.name}> cannot migrate yet`, remedy: TAKE_OUT };
+  for (const [name, remedy] of Object.entries(FIXED_BY)) {
+    for (const element of elementsAt(disk, name))
+      yield { element, why: `a disk with <${name}> cannot migrate yet`, remedy };
+  }
 }
 
 function* otherFilesOf(disk: XmlElement): Generator<Obstacle> {

@@ -57,11 +57,10 @@ export function readDomain(xml: string): LibvirtDomain {
   if (!ROOTS.includes(domain.name)) throw badSpec("config", "the libvirt XML describes no VM");
   const [obstacle] = obstaclesOf(domain);
   if (obstacle !== undefined) throw immovable(obstacle);
-  const memory = elementsAt(domain, "memory")[0];
   return {
     uuid: textAt(domain, "uuid"),
     name: textAt(domain, "name"),
-    memoryBytes: Number(memory?.text) * (UNITS[memory?.attributes.unit ?? "KiB"] ?? Number.NaN),
+    memoryBytes: memoryBytesOf(domain),
     type: domain.attributes.type ?? "",
     emulator: textAt(domain, "devices", "emulator"),
     arch: attributeAt(domain, "arch", "os", "type"),
@@ -72,6 +71,11 @@ export function readDomain(xml: string): LibvirtDomain {
     media: mediaOf(domain),
     element: domain,
   };
+}
+
+export function memoryBytesOf(domain: XmlElement): number {
+  const [memory] = elementsAt(domain, "memory");
+  return Number(memory?.text) * (UNITS[memory?.attributes.unit ?? "KiB"] ?? Number.NaN);
 }
 
 /** Replaces the disk paths in the XML, by disk name. A disk may be a file on one host and a device on another. */
@@ -115,7 +119,7 @@ function isBlockDevice(path: string): boolean {
 }
 
 /** Finds what prevents a migration. Checks disks, firmware and sockets first: their remedies are more specific. */
-function* obstaclesOf(domain: XmlElement): Generator<Obstacle> {
+export function* obstaclesOf(domain: XmlElement): Generator<Obstacle> {
   for (const os of elementsAt(domain, "os")) yield* firmwareObstacles(os);
   for (const device of elementsAt(domain, "devices").flatMap(({ children }) => children)) {
     if (device.name === "disk") yield* isDrive(device) ? driveObstacles(device) : diskObstacles(device);

@@ -56,6 +56,12 @@ export class EarlierStays {
       : undefined;
   }
 
+  /** Returns the definition that this very VM had here, whatever has become of its disks. */
+  textOf(uuid: string, { id }: Vm): string | undefined {
+    const stay = this.#read(uuid);
+    return stay?.id === id ? stay.definition : undefined;
+  }
+
   async forget(uuid: string): Promise<void> {
     await rm(join(this.#folder, uuid), { force: true });
   }

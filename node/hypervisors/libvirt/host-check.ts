@@ -7,6 +7,7 @@ import { toType } from "../../../protocol/command-text.ts";
 import type { HostDifference } from "../../ipc/data-side.ts";
 import { badSpec } from "../errors.ts";
 import { BootRoms, romDifferences, withFixedSizes } from "../qemu/boot-roms.ts";
+import { refuseUndefinable } from "./accepted-definitions.ts";
 import { parseLibvirtConfig } from "./config.ts";
 import { checkedCpu, type LibvirtDomain, readDomain } from "./domain-xml.ts";
 import { removal } from "./drives.ts";
@@ -67,6 +68,7 @@ export async function tryHere(host: CheckedHost, text: string): Promise<void> {
       `the folder ${host.imageFolder} for its disks (libvirt.imageFolder in config.json names another)`,
     );
   if (all.size > 0) throw badSpec("config", `this host lacks ${[...all].join("; ")}`);
+  await refuseUndefinable(host, text);
 }
 
 /** Returns the machine kind with this host's choice of emulator: libvirt executes any emulator named in a query. */
@@ -87,6 +89,13 @@ async function lacksFor(host: CheckedHost, domain: LibvirtDomain, config: string
     if (kind === "bridge" && !existsSync(join(root, "sys/class/net", name))) lacks.push(`the bridge ${name}`);
     if (kind === "macvtap" && !existsSync(join(root, "sys/class/net", name)))
       lacks.push(`the interface ${name} for its macvtap card`);
+  }
+  for (const { attributes } of elementsAt(domain.element, "devices", "interface", "source")) {
+    const { network, portgroup } = attributes;
+    if (network !== undefined && portgroup !== undefined && !(await libvirt.hasPortGroup(network, portgroup)))
+      lacks.push(
+        `the port group ${portgroup} of libvirt's network ${network} (${toType`virsh net-edit ${network}`})`,
+      );
   }
   lacks.push(...memoryLacks(resourcesOf(domain), { root }));
   for (const { attributes } of elementsAt(domain.element, "devices", "interface", "filterref")) {
@@ -133,7 +142,10 @@ async function machineLacks(host: CheckedHost, domain: LibvirtDomain): Promise<s
   const lacks: string[] = [];
   const { loader, template, isChosen, tpm } = domain.firmware;
   const files = [loader, template].filter((path) => path !== "" && !existsSync(join(root, path)));
-  if (files.length > 0) lacks.push(`the firmware ${files[0]} (package ovmf)`);
+  if (files.length > 0)
+    lacks.push(
+      `the firmware ${files.join(" and ")} (install the package ovmf; if this version of it has dropped that file, copy it to this path, or choose another firmware with \`virsh edit\` and reset the VM's UEFI variables)`,
+    );
   else if (isChosen && !valuesOf(offered, "firmware", "os").includes("efi"))
     lacks.push("a UEFI firmware (package ovmf)");
   if (tpm !== undefined && !valuesOf(offered, "backendModel", "devices", "tpm").includes("emulator"))

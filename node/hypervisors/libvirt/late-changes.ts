@@ -1,18 +1,33 @@
-/** Detects disk changes made with `virsh` during a migration. The destination would miss them. */
+/** Detects changes made with `virsh` during a migration. The destination would miss them. */
 
 import { HypervisorError } from "../errors.ts";
 import { parseLibvirtConfig } from "./config.ts";
 import { disksOf } from "./disks.ts";
+import { STATE } from "./domain-state.ts";
 import { mediaOf } from "./drives.ts";
+import { forOtherHosts } from "./host-parts.ts";
 import type { Libvirt } from "./libvirt.ts";
-import { parseXml, textAt } from "./xml.ts";
+import { elementsAt, parseXml, textAt, writeXml } from "./xml.ts";
 
-/** Throws HYPERVISOR_IMMOVABLE unless the VM has the disks, CDs and snapshots of `config`, and no checkpoint. */
-export async function refuseLateChanges(libvirt: Libvirt, config: string): Promise<void> {
-  const { uuid, xml, definition, snapshots = [] } = parseLibvirtConfig(config);
-  const [now, next, names, checkpoints] = await Promise.all([
-    libvirt.xml(uuid),
-    libvirt.xml(uuid, { isInactive: true }),
+/**
+ * What `virsh` can change in a running machine, beside adding and removing devices. The rest of its XML is not compared,
+ * because the guest and Sojourn change it too: the balloon, the clock, the state of a channel, the limit on its vCPUs.
+ */
+const LIVE_SETTINGS = [
+  ...["title", "description", "metadata", "vcpu", "iothreads", "blkiotune", "memtune", "numatune"],
+  ...["on_poweroff", "on_reboot", "on_crash", "cputune/vcpupin", "cputune/emulatorpin", "cputune/shares"],
+  ...["devices/graphics", "devices/disk/iotune"],
+  ...["source", "link", "bandwidth", "vlan", "filterref"].map((name) => `devices/interface/${name}`),
+];
+
+/** Throws HYPERVISOR_IMMOVABLE unless the VM has the disks, CDs, settings and snapshots of `config`, and no checkpoint. */
+export async function refuseLateChanges(libvirt: Libvirt, config: string, root?: string): Promise<void> {
+  const { uuid, xml, definition, autostart, snapshots = [] } = parseLibvirtConfig(config);
+  const [{ state }, now, next, hasAutostart, names, checkpoints] = await Promise.all([
+    libvirt.state(uuid),
+    libvirt.xml(uuid, { isMigratable: true, withSecrets: true }),
+    libvirt.xml(uuid, { isInactive: true, withSecrets: true }),
+    libvirt.hasAutostart(uuid),
     libvirt.snapshots(uuid),
     libvirt.checkpoints(uuid),
   ]);
@@ -21,6 +36,13 @@ export async function refuseLateChanges(libvirt: Libvirt, config: string): Promi
   refuseOther("disks or CDs", filesIn(definition), filesIn(next));
   refuseOther("snapshots", sent, names);
   refuseOther("checkpoints", [], checkpoints);
+  refuseOther("settings", [normal(definition), autostart], [normal(forOtherHosts(next, root)), hasAutostart]);
+  if (state !== STATE.shutoff) refuseOther("settings", [liveSettingsIn(xml)], [liveSettingsIn(now)]);
+}
+
+/** Returns the XML without comments and layout. */
+function normal(xml: string): string {
+  return writeXml(parseXml(xml));
 }
 
 function filesIn(xml: string): string[] {
@@ -31,7 +53,14 @@ function filesIn(xml: string): string[] {
   ];
 }
 
-function refuseOther(what: string, before: readonly string[], now: readonly string[]): void {
+function liveSettingsIn(xml: string): string {
+  const domain = parseXml(xml);
+  const devices = elementsAt(domain, "devices").flatMap(({ children }) => children.map(({ name }) => name));
+  const settings = LIVE_SETTINGS.map((path) => elementsAt(domain, ...path.split("/")).map(writeXml));
+  return JSON.stringify([devices, settings]);
+}
+
+function refuseOther<T>(what: string, before: readonly T[], now: readonly T[]): void {
   if (before.length === now.length && before.every((each) => now.includes(each))) return;
   const reason = `its ${what} were changed in libvirt during the migration`;
   throw new HypervisorError({ code: "HYPERVISOR_IMMOVABLE", reason, remedy: "run the migration again" });

@@ -4,7 +4,7 @@ import { existsSync, readdirSync, readFileSync, readlinkSync } from "node:fs";
 import { basename, join } from "node:path";
 import { setTimeout as pause } from "node:timers/promises";
 import { quietly } from "../../../protocol/errors.ts";
-import { fileLayerOf, layerName } from "../../../protocol/layers.ts";
+import { fileLayerOf, formatOfLayerName, layerName } from "../../../protocol/layers.ts";
 import { nodeOfPath } from "../../../storage/files/file-identity.ts";
 import type { ListedChain } from "../backing-chain.ts";
 import type { FileUse, GuestChain, ManagedOverlays, ReadOnlyFiles } from "../layer-support.ts";
@@ -13,11 +13,20 @@ import type { QmpClient } from "../qmp/qmp-client.ts";
 import { parseLibvirtConfig } from "./config.ts";
 import { isAbsent, type LibvirtConnections } from "./connections.ts";
 import { disksOf } from "./disks.ts";
-import { fingerprintOf, isDrive } from "./drives.ts";
+import { fingerprintOf, isDrive, mediaOf } from "./drives.ts";
 import type { Libvirt } from "./libvirt.ts";
 import { unlessRefused } from "./libvirt-error.ts";
 import { filesInUse } from "./used-files.ts";
-import { attributeAt, changedAt, elementsAt, parseXml, treeOf, writeXml, type XmlTree } from "./xml.ts";
+import {
+  attributeAt,
+  changedAt,
+  elementsAt,
+  parseXml,
+  treeOf,
+  writeXml,
+  type XmlElement,
+  type XmlTree,
+} from "./xml.ts";
 
 export type LibvirtLayersDeps = {
   libvirt: Libvirt;
@@ -150,9 +159,13 @@ export function readableCd(uuid: string, path: string): string {
 
 /** True if this host has the VM's CD itself, at the same path as the host that wrote the settings. */
 async function hasCd(config: string, path: string, root = "/"): Promise<boolean> {
-  // A file that cannot be read is of no use to the guest, so the CD is sent.
-  const found = await fingerprintOf(join(root, path)).catch(() => undefined);
+  const found = await fingerprintHere(path, root);
   return found !== undefined && found === parseLibvirtConfig(config).media?.[path];
+}
+
+function fingerprintHere(path: string, root: string): Promise<string | undefined> {
+  // A file that cannot be read is of no use to the guest, so the CD is sent.
+  return fingerprintOf(join(root, path)).catch(() => undefined);
 }
 
 /** True if the VM's CD is missing on this host and will not be sent as a layer. */
@@ -162,16 +175,30 @@ export async function lacksCd(config: string, path: string, root = "/"): Promise
 
 /**
  * Returns a function that rewrites the CD paths in a VM's XML to point to their layers. It keeps the other host's path
- * only if this host has the same CD at that path.
+ * only if this host has the same CD at that path. A CD of `own`, the VM's last definition here, gets its former path again.
  */
 export async function cdsHere(
   config: string,
-  { imageFolder, root }: { imageFolder: string; root?: string | undefined },
+  {
+    imageFolder,
+    root = "/",
+    own,
+  }: { imageFolder: string; root?: string | undefined; own?: XmlElement | undefined },
 ): Promise<(xml: string) => string> {
+  const { layers = [], media } = parseLibvirtConfig(config);
+  const former = new Map<string | undefined, string>();
+  for (const { path } of own === undefined ? [] : mediaOf(own)) {
+    if (formatOfLayerName(basename(path)) === undefined) former.set(await fingerprintHere(path, root), path);
+  }
+  former.delete(undefined);
   const paths = new Map<string, string>();
-  for (const layer of parseLibvirtConfig(config).layers ?? []) {
-    if ("file" in layer && !(await hasCd(config, layer.file, root)))
-      paths.set(layer.file, join(imageFolder, layerName(layer)));
+  for (const layer of layers) {
+    if (!("file" in layer)) continue;
+    const isLayer = formatOfLayerName(basename(layer.file)) !== undefined;
+    const isHere = await hasCd(config, layer.file, root);
+    const usual = isHere ? layer.file : join(imageFolder, layerName(layer));
+    const path = isHere && !isLayer ? usual : (former.get(media?.[layer.file]) ?? usual);
+    if (path !== layer.file) paths.set(layer.file, path);
   }
   const withLayer = (source: XmlTree): XmlTree => {
     const file = paths.get(source.attributes.file ?? "");

@@ -9,6 +9,8 @@ import { HypervisorError } from "../errors.ts";
 export const ERROR_NUMBER = {
   noSupport: 3,
   invalidArgument: 8,
+  /** Also for a character that a name must not have. */
+  xmlDetail: 35,
   noDomain: 42,
   /** The VM's state does not allow the call. The number does not say which state that is. */
   operationInvalid: 55,

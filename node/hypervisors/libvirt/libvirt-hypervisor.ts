@@ -47,7 +47,7 @@ import { type LibvirtHostOptions, parseLibvirtConfig } from "./config.ts";
 import type { LibvirtConnections } from "./connections.ts";
 import { type LibvirtCapNote, libvirtCpuCap, withoutCap } from "./cpu-cap.ts";
 import { Definitions } from "./definitions.ts";
-import { formatOptionsIn } from "./disks.ts";
+import { disksOf, formatOptionsIn } from "./disks.ts";
 import { answered, askStatus, isPausedByUser } from "./domain-state.ts";
 import { readDomain } from "./domain-xml.ts";
 import type { EarlierStays } from "./earlier-stays.ts";
@@ -63,13 +63,14 @@ import { LibvirtTaker } from "./incoming-memory.ts";
 import { refuseLateChanges } from "./late-changes.ts";
 import { LibvirtLayers } from "./layers.ts";
 import type { Libvirt } from "./libvirt.ts";
-import { LibvirtMachines } from "./machines.ts";
+import { LibvirtMachines, refuseUnsavable } from "./machines.ts";
 import { hasMemoryLimit, LibvirtOutgoingMemory } from "./outgoing-memory.ts";
 import { refreshPools } from "./pools.ts";
 import { LibvirtRestingDomains } from "./resting-domains.ts";
 import { settingsUnlessSelinux } from "./selinux-policy.ts";
 import type { LibvirtSockets } from "./sockets.ts";
-import { checkHere, surveyed } from "./survey.ts";
+import { checkHere, refuseUnguarded, surveyed } from "./survey.ts";
+import { parseXml, textAt } from "./xml.ts";
 
 export type LibvirtHypervisorOptions = {
   runDir: string;
@@ -208,6 +209,22 @@ export class LibvirtHypervisor implements Hypervisor, Adoption, Compatibility, M
     });
   }
 
+  async firstSettings(spec: DomainSpec, note: (text: string) => void): Promise<string> {
+    const { uuid } = parseLibvirtConfig(spec.config);
+    refuseUnguarded(this.#deps, await this.#ask(uuid));
+    const xml = await this.#deps.libvirt.xml(uuid);
+    for (const disk of disksOf(parseXml(xml))) refuseUnsavable(xml, disk);
+    try {
+      return await this.survey(spec);
+    } catch (error) {
+      if (!(error instanceof HypervisorError) || error.detail.code !== "HYPERVISOR_IMMOVABLE") throw error;
+      const settings = await this.machines.settingsToSave(spec);
+      const { reason, remedy } = error.detail;
+      note(`it can be backed up and replicated, but cannot migrate: ${reason}; ${remedy}`);
+      return settings;
+    }
+  }
+
   uuidOf(config: string): string {
     return parseLibvirtConfig(config).uuid;
   }
@@ -240,8 +257,12 @@ export class LibvirtHypervisor implements Hypervisor, Adoption, Compatibility, M
     const { uuid } = parseLibvirtConfig(spec.config);
     const { state } = answered(await this.#ask(uuid));
     await this.#folder(spec.id).create(spec.id, bootedFile(spec));
+    await this.#definitions.notice(uuid);
     if (!isOff(state))
-      await refuseOldQemu(await this.#client(spec.id), readDomain(await this.#xmlOf(uuid)).emulator);
+      await refuseOldQemu(
+        await this.#client(spec.id),
+        textAt(parseXml(await this.#xmlOf(uuid)), "devices", "emulator"),
+      );
     this.#deps.log?.info("a VM of libvirt was taken over", { domain: spec.id, uuid });
   }
 
@@ -251,7 +272,7 @@ export class LibvirtHypervisor implements Hypervisor, Adoption, Compatibility, M
   }
 
   refuseLateChanges(config: string): Promise<void> {
-    return refuseLateChanges(this.#deps.libvirt, config);
+    return refuseLateChanges(this.#deps.libvirt, config, this.#deps.root);
   }
 
   async disown(id: string): Promise<void> {
@@ -480,10 +501,10 @@ export class LibvirtHypervisor implements Hypervisor, Adoption, Compatibility, M
   ): Promise<void> {
     const uuid = await this.#uuidOf(id);
     if (uuid === undefined) return;
-    const { elsewhere, states, stays } = this.#deps;
+    const { elsewhere, states } = this.#deps;
     if (!hasTwin) {
       if (!isReplaced && (await elsewhere.hasLeft(uuid))) await states.remove(uuid);
-      await stays.forget(uuid);
+      await this.#definitions.forget(uuid);
       await elsewhere.isHere(uuid);
     }
     await this.#folder(id).remove();

@@ -1,5 +1,6 @@
 /** The client of this host's libvirt. VMs are named by their UUIDs. Each method throws LibvirtError. */
 
+import { randomUUID } from "node:crypto";
 import type { CpuQuota } from "../cpu-quota.ts";
 import { isRefusal, unlessRefused } from "./libvirt-error.ts";
 import type { RpcConnection } from "./rpc-connection.ts";
@@ -7,6 +8,7 @@ import { RpcPool } from "./rpc-pool.ts";
 import { type DomainRef, domainArgument, readDomainRef } from "./rpc-protocol.ts";
 import { withVolumePaths } from "./volumes.ts";
 import * as xdr from "./xdr.ts";
+import { changedAt, elementsAt, parseXml, textAt, treeOf, writeXml } from "./xml.ts";
 
 const SOCKET_FOLDER = "/run/libvirt";
 
@@ -148,6 +150,18 @@ export class Libvirt {
     await this.#rpc.call("DOMAIN_DEFINE_XML", xdr.string(xml));
   }
 
+  /**
+   * Throws libvirt's refusal unless it would accept this definition. Changes nothing. libvirt has no call for that, but it
+   * refuses a name with a line break only after it has parsed and validated all the rest.
+   */
+  async tryDefinition(xml: string): Promise<void> {
+    const uuid = randomUUID();
+    const domain = parseXml(xml.replaceAll(textAt(parseXml(xml), "uuid"), uuid));
+    const named = changedAt(domain, ["name"], () => treeOf("name", {}, "sojourn only\ntries a definition"));
+    const defining = this.#rpc.call("DOMAIN_DEFINE_XML", xdr.string(writeXml(named)));
+    if ((await unlessRefused(defining, "xmlDetail")) !== undefined) await this.undefine(uuid);
+  }
+
   /** Keeps the UEFI variables and the TPM's state. Drops saved memory, and the records of snapshots and checkpoints. */
   async undefine(uuid: string): Promise<void> {
     const { managedSave, snapshotsMetadata, checkpointsMetadata, keepNvram, keepTpm } = UNDEFINE_FLAG;
@@ -286,7 +300,7 @@ export class Libvirt {
     await this.#rpc.call("DOMAIN_SNAPSHOT_CREATE_XML", domainArgument(uuid), xdr.string(xml), xdr.int(flags));
   }
 
-  // The next three methods treat any refusal as "no": the host may lack the libvirt driver or its daemon.
+  // The next four methods treat any refusal as "no": the host may lack the libvirt driver or its daemon.
 
   async isNetworkActive(name: string): Promise<boolean> {
     const found = await unlessRefused(this.#rpc.call("NETWORK_LOOKUP_BY_NAME", xdr.string(name)));
@@ -294,6 +308,14 @@ export class Libvirt {
     return (
       await this.#rpc.call("NETWORK_IS_ACTIVE", xdr.string(found.string()), xdr.uuid(found.uuid()))
     ).boolean();
+  }
+
+  async hasPortGroup(network: string, name: string): Promise<boolean> {
+    const found = await unlessRefused(this.#rpc.call("NETWORK_LOOKUP_BY_NAME", xdr.string(network)));
+    if (found === undefined) return false;
+    const values = [xdr.string(found.string()), xdr.uuid(found.uuid()), NO_FLAGS];
+    const xml = (await this.#rpc.call("NETWORK_GET_XML_DESC", ...values)).string();
+    return elementsAt(parseXml(xml), "portgroup").some(({ attributes }) => attributes.name === name);
   }
 
   async hasNetworkFilter(name: string): Promise<boolean> {

@@ -11,12 +11,14 @@ import { HypervisorError } from "../errors.ts";
 import type { ManagedDisk, ManagedMachines, RecordedMachine } from "../managed-machines.ts";
 import { type LibvirtConfig, parseLibvirtConfig } from "./config.ts";
 import { diskObstacles, disksOf, qcow2Of, type XmlDisk } from "./disks.ts";
-import { readDomain } from "./domain-xml.ts";
+import { obstaclesOf, readDomain } from "./domain-xml.ts";
 import { entryOfMedium, mediaOf } from "./drives.ts";
+import type { EarlierStays } from "./earlier-stays.ts";
 import { refuseExternalSnapshot } from "./external-snapshots.ts";
 import { firmwareOf } from "./firmware.ts";
 import type { FirmwareStates } from "./firmware-state.ts";
 import { forOtherHosts } from "./host-parts.ts";
+import { countOf, immovableParts, withoutParts } from "./immovable-parts.ts";
 import { listedChains, readableCd } from "./layers.ts";
 import type { Libvirt } from "./libvirt.ts";
 import { unlessRefused } from "./libvirt-error.ts";
@@ -28,6 +30,7 @@ import { changedAt, elementsAt, parseXml, replaced, textAt, treeOf, writeXml, ty
 export type MachinesDeps = {
   libvirt: Libvirt;
   states: FirmwareStates;
+  stays: EarlierStays;
   /** The folder under which the host's paths are looked up; `/` except in tests. */
   root?: string;
   /** False while libvirt's definition of this UUID may be an outdated one, or that of another VM. */
@@ -62,9 +65,7 @@ export class LibvirtMachines implements ManagedMachines {
     const domain = parseXml(xml);
     refuseBlockJob(domain, disk);
     try {
-      for (const obstacle of diskObstacles(disk.element)) throw immovable(obstacle);
-      refuseImage(textAt(domain, "name"), disk);
-      if (disk.isQcow2) readChain(disk.path, listedChains(xml).get(disk.name));
+      refuseUnsavable(xml, disk);
     } catch (error) {
       // Check for an external snapshot first: its error has a better remedy than copying the whole disk.
       if (vm.vbds.some(({ name }) => name === disk.name))
@@ -89,6 +90,7 @@ export class LibvirtMachines implements ManagedMachines {
       throw new HypervisorError({ code: "HYPERVISOR_IMMOVABLE", reason, remedy: "try again" });
     }
     for (const disk of disksOf(live).filter(isRecorded)) refuseBlockJob(live, disk);
+    await this.#deps.stays.remember(uuid, vm, next);
     const xml = await this.#movable(now, last.xml, disks);
     const definition = withNameOf(xml, await this.#movable(next, last.definition, disks));
     const snapshots = await movableSnapshots(libvirt, { uuid, disks });
@@ -114,16 +116,22 @@ export class LibvirtMachines implements ManagedMachines {
     return withUnsavedDisks(JSON.stringify(config), unsaved);
   }
 
-  /** Returns the XML `present` if it passes the allow-list, otherwise `last`. Sets its disks to `disks`. */
+  /**
+   * Returns the XML `present` without its parts that cannot move. Returns `last` instead if that has such a part in a form
+   * that can, or if the machine cannot do without it. Sets the disks to `disks`.
+   */
   async #movable(present: string, last: string, disks: readonly XmlDisk[]): Promise<string> {
-    const xml = await withoutLostCds(withDisks(forOtherHosts(present, this.#deps.root), disks));
-    try {
-      readDomain(xml);
-      return xml;
-    } catch (error) {
-      if (!(error instanceof HypervisorError)) throw error;
-      return withoutLostCds(withDisks(last, disks));
-    }
+    const whole = parseXml(await withoutLostCds(withDisks(forOtherHosts(present, this.#deps.root), disks)));
+    const parts = immovableParts(whole);
+    const rest = withoutParts(whole, parts);
+    const isLastBetter =
+      parts.some(({ element }) => disksOf(whole).some((disk) => disk.element === element)) ||
+      (last !== "" && parts.some((part) => countOf(parseXml(last), part) > countOf(rest, part))) ||
+      !obstaclesOf(parseXml(writeXml(rest))).next().done;
+    if (!isLastBetter) return writeXml(rest);
+    // A VM that is being registered has no last XML. This throws its obstacle.
+    if (last === "") readDomain(present);
+    return withoutLostCds(withDisks(last, disks));
   }
 
   withPresentDisks(earlier: string, present: string): string {
@@ -135,6 +143,13 @@ export class LibvirtMachines implements ManagedMachines {
     const layered = withLayers(JSON.stringify(config), [...diskLayersOf({ config: present }), ...cds]);
     return withUnsavedDisks(layered, unsavedDisks({ config: present }));
   }
+}
+
+/** Throws HYPERVISOR_IMMOVABLE unless Sojourn can read this disk of the machine, with its backing files. */
+export function refuseUnsavable(xml: string, disk: XmlDisk): void {
+  for (const obstacle of diskObstacles(disk.element)) throw immovable(obstacle);
+  refuseImage(textAt(parseXml(xml), "name"), disk);
+  if (disk.isQcow2) readChain(disk.path, listedChains(xml).get(disk.name));
 }
 
 function isRunning(domain: XmlTree): boolean {

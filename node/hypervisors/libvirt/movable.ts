@@ -1,5 +1,5 @@
 /**
- * Decides whether a libvirt VM can leave this host. `doctor`, `create`, `plan` and `migrate` all call `examineDomain`,
+ * Decides whether a libvirt VM can leave this host. `doctor`, `plan` and `migrate` all call `examineDomain`,
  * so they give the same answer. Nothing here changes a VM or a file.
  */
 
@@ -13,7 +13,7 @@ import { readChain } from "../backing-chain.ts";
 import { immovable } from "../errors.ts";
 import { type DomainSpec, hasEnded } from "../hypervisor.ts";
 import type { LibvirtConfig } from "./config.ts";
-import type { XmlDisk } from "./disks.ts";
+import { DECRYPT, type XmlDisk } from "./disks.ts";
 import { askStatus } from "./domain-state.ts";
 import { type LibvirtDomain, readDomain } from "./domain-xml.ts";
 import { entryOfMedium, removal } from "./drives.ts";
@@ -96,7 +96,7 @@ export function refuseImage(domain: string, { path, isQcow2, element }: XmlDisk)
   const convert = `shut the guest down, and ${toType`qemu-img convert -O qcow2 ${path} FILE`} makes one plain file of it`;
   if (image === undefined)
     refuse(`${path} is not a qcow2 image`, `${toType`qemu-img info ${path}`} says what it is`);
-  if (image?.isEncrypted) refuse(`${path} is encrypted`, "encrypt the disk within the guest instead");
+  if (image?.isEncrypted) refuse(`${path} is encrypted`, DECRYPT);
   if (image?.hasDataFile) refuse(`${path} has its data in another file`, convert);
 }
 

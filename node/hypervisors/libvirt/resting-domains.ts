@@ -25,19 +25,35 @@ export class LibvirtRestingDomains implements RestingDomains {
 
   async leaves(spec: DomainSpec): Promise<void> {
     // `forget` needs the folder to find what this host keeps under the VM's UUID, also on a host that never ran the VM.
-    await this.ensureFolder(spec);
+    await this.#ensureFolder(spec);
     const disks = spec.vbds.map(({ path = "" }) => path);
     await this.#deps.elsewhere.leaves(parseLibvirtConfig(spec.config).uuid, disks);
   }
 
   async staysAway(spec: DomainSpec): Promise<void> {
     const hasLeft = await this.#deps.elsewhere.hasLeft(parseLibvirtConfig(spec.config).uuid);
-    await (hasLeft ? this.ensureFolder(spec) : this.leaves(spec));
+    await (hasLeft ? this.#ensureFolder(spec) : this.leaves(spec));
   }
 
-  async ensureFolder(spec: DomainSpec): Promise<void> {
+  async #ensureFolder(spec: DomainSpec): Promise<void> {
     const folder = this.#deps.folderOf(spec.id);
     if ((await folder.domain()) === undefined) await folder.create(spec.id, bootedFile(spec));
+  }
+
+  async findsOwned(spec: DomainSpec): Promise<void> {
+    const { uuid } = parseLibvirtConfig(spec.config);
+    await this.#ensureFolder(spec);
+    // Do not wait: libvirt may not answer yet. The VM's next start notices its definition too.
+    if (!this.#deps.elsewhere.mayBeElsewhere(uuid))
+      this.#deps.definitions.notice(uuid).catch(() => undefined);
+  }
+
+  refuseUndefinable(config: string): Promise<void> {
+    return this.#deps.definitions.refuseUndefinable(config);
+  }
+
+  keepHostSettings(spec: DomainSpec): Promise<void> {
+    return this.#deps.definitions.keepHostSettings(spec);
   }
 
   namesakeOf(config: string): Promise<string | undefined> {

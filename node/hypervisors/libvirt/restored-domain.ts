@@ -2,7 +2,7 @@
 
 import { randomBytes, randomUUID } from "node:crypto";
 import { type LibvirtConfig, parseLibvirtConfig } from "./config.ts";
-import { changedAt, parseXml, textAt, writeXml, type XmlTree } from "./xml.ts";
+import { changedAt, parseXml, textAt, treeOf, writeXml, type XmlTree } from "./xml.ts";
 
 /** The elements of a snapshot that describe a machine. */
 const MACHINES = ["domain", "inactiveDomain"];
@@ -10,7 +10,7 @@ const MACHINES = ["domain", "inactiveDomain"];
 /**
  * Returns the settings of the restored VM. If it overwrites a VM, `present` has that VM's settings, and its name and
  * UUID in libvirt are kept. A new VM that succeeds the backed-up one gets the backup's name and UUID, so its guest sees
- * the same machine. Any other new VM gets `name` and a new UUID.
+ * the same machine. Any other new VM gets `name` and a new UUID. A clone may run beside the backed-up VM.
  */
 export function restoredLibvirtSettings(
   config: string,
@@ -18,14 +18,16 @@ export function restoredLibvirtSettings(
     name: newName,
     present,
     isSuccessor,
-  }: { name: string; present: string | undefined; isSuccessor?: boolean },
+    isClone = false,
+  }: { name: string; present: string | undefined; isSuccessor?: boolean; isClone?: boolean },
 ): string {
   const saved = parseLibvirtConfig(config);
   const now = present === undefined ? undefined : parseLibvirtConfig(present);
   const kept = isSuccessor ? saved : now;
   const uuid = kept?.uuid ?? randomUUID();
   const name = kept?.definition ? textAt(parseXml(kept.definition), "name") : newName;
-  const renamed = (xml: string): string => withName(xml.replaceAll(saved.uuid, uuid), name);
+  const change = (machine: XmlTree): XmlTree => withName(isClone ? asClone(machine) : machine, name);
+  const renamed = (xml: string): string => withMachines(xml.replaceAll(saved.uuid, uuid), change);
   const restored: LibvirtConfig = {
     ...saved,
     uuid,
@@ -41,12 +43,29 @@ export function restoredLibvirtSettings(
   return JSON.stringify(restored);
 }
 
-/** Renames the machine in a VM's XML, or the machines in a snapshot's. */
-function withName(xml: string, name: string): string {
+/** Changes the machine in a VM's XML, or the machines in a snapshot's. */
+function withMachines(xml: string, change: (machine: XmlTree) => XmlTree): string {
   if (xml === "") return xml;
   const top = parseXml(xml);
-  const paths = top.name === "domain" ? [["name"]] : MACHINES.map((machine) => [machine, "name"]);
-  const rename = (tree: XmlTree, path: readonly string[]): XmlTree =>
-    changedAt(tree, path, (element) => ({ ...element, text: name }));
-  return writeXml(paths.reduce<XmlTree>(rename, top));
+  if (top.name === "domain") return writeXml(change(top));
+  return writeXml(MACHINES.reduce<XmlTree>((tree, name) => changedAt(tree, [name], change), top));
+}
+
+function withName(machine: XmlTree, name: string): XmlTree {
+  return changedAt(machine, ["name"], (element) => ({ ...element, text: name }));
+}
+
+/** Lets libvirt choose what a host has only once: a card's tap device and switch port, and the address of a vsock. */
+function asClone(machine: XmlTree): XmlTree {
+  const card = ["devices", "interface"];
+  const withoutTaps = changedAt(machine, [...card, "target"], () => []);
+  const withoutPorts = changedAt(
+    withoutTaps,
+    [...card, "virtualport", "parameters"],
+    ({ name, attributes }) => {
+      const { interfaceid: _interface, instanceid: _instance, ...others } = attributes;
+      return treeOf(name, others);
+    },
+  );
+  return changedAt(withoutPorts, ["devices", "vsock", "cid"], () => treeOf("cid", { auto: "yes" }));
 }

@@ -59,15 +59,20 @@ function refuseHookOfOtherFolder({ elsewhere: { dataDir }, root }: SurveyDeps): 
   );
 }
 
+/** Throws HYPERVISOR_IMMOVABLE unless libvirt knows whether the VM runs, and its hook can keep it from running twice. */
+export function refuseUnguarded(deps: SurveyDeps, status: DomainStatus): void {
+  const forgotten = forgottenGuest(status);
+  if (forgotten !== undefined) throw immovable(...forgotten);
+  if (status.isSilent) throw immovable("libvirt does not report whether the VM runs", "start libvirt");
+  refuseHookOfOtherFolder(deps);
+}
+
 /**
  * Returns the VM's settings, with its machine as libvirt describes it now. Throws HYPERVISOR_IMMOVABLE if the VM cannot
  * move.
  */
 export async function surveyed(deps: SurveyDeps, spec: DomainSpec, status: DomainStatus): Promise<string> {
-  const forgotten = forgottenGuest(status);
-  if (forgotten !== undefined) throw immovable(...forgotten);
-  if (status.isSilent) throw immovable("libvirt does not report whether the VM runs", "start libvirt");
-  refuseHookOfOtherFolder(deps);
+  refuseUnguarded(deps, status);
   try {
     return JSON.stringify(await settingsOf(deps, spec, status));
   } catch (error) {
@@ -75,7 +80,7 @@ export async function surveyed(deps: SurveyDeps, spec: DomainSpec, status: Domai
     // Do not fall back to the stored settings: their definition and TPM state may be out of date.
     if (!isNoDomain(error))
       throw immovable(`libvirt does not return the VM's XML: ${error.text}`, "start libvirt");
-    const remedy = `${toType`sojourn start ${spec.name}`} defines it again; ${toType`sojourn release ${spec.name}`} forgets it`;
+    const remedy = `${toType`sojourn release ${spec.name}`} forgets it; ${toType`sojourn start ${spec.name}`} names the ways to get it back`;
     throw immovable("libvirt has no such VM on this host any more", remedy);
   }
 }

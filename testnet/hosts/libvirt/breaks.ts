@@ -188,7 +188,7 @@ async function recoverIfUndecided(stage: LibvirtStage, migration: Promise<unknow
   return true;
 }
 
-/** libvirt forgets a VM without a definition when its guest ends. `sojourn start` must define it again. */
+/** libvirt forgets a VM without a definition when its guest ends. `sojourn start` must refuse, and its remedy lead out. */
 async function startUndefined(stage: LibvirtStage): Promise<string> {
   const { at, name } = stage;
   const isDefined = async (): Promise<boolean> =>
@@ -199,11 +199,14 @@ async function startUndefined(stage: LibvirtStage): Promise<string> {
   await until("the daemon knows that the guest has ended", async () =>
     (await at.call("show", { domain: name })).state === "running" ? undefined : true,
   );
+  const said = await stage.sojourn(at, "start", name).catch(messageOf);
+  const file = /virsh define ([^`\s]+)/.exec(said)?.[1];
+  if (file === undefined) throw new Error(`\`start\` has not refused a VM that virsh has undefined: ${said}`);
+  await stage.virsh(at, "define", file);
   await stage.sojourn(at, "start", name);
   await stage.settled();
   await stage.verify({ hasBooted: true });
-  if (!(await isDefined())) throw new Error("`start` has not defined the VM again");
-  return "the guest has ended, and `start` has defined it again";
+  return "the guest has ended, `start` has refused, and its remedy has led out";
 }
 
 async function typed({ stage, host }: Moment, command: string, ...more: readonly string[]): Promise<string> {

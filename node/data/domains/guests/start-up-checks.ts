@@ -147,7 +147,7 @@ export class StartUpChecks {
       // The check stays pending if the question fails.
       if (wasOn) this.#pending.add(id);
       // A reboot may have lost the VM's folder, and libvirt starts guests without it.
-      await hypervisor.manager?.resting.ensureFolder(
+      await hypervisor.manager?.resting.findsOwned(
         domains.vbds.spec(record, await this.#deps.metadata.vbds.list(id)),
       );
       const status = await hypervisor.status(id);

@@ -58,6 +58,18 @@ test("a clone shares neither UUID nor MAC address with the original, and has one
   expect(now).toMatch(/^52:54:00(?::[\da-f]{2}){3}$/);
 });
 
+test("a libvirt clone takes no tap device, switch port or vsock address of the original", () => {
+  const card =
+    "<target dev='web0'/><virtualport type='openvswitch'><parameters interfaceid='web-port'/></virtualport>";
+  const saved = libvirtSettings(SAVED, "web").replaceAll(
+    "</interface>",
+    `${card}$&<vsock model='virtio'><cid auto='no' address='77'/></vsock>`,
+  );
+  const unique = /web0|web-port|'77'/g;
+  expect(restored("libvirt", saved).match(unique)).toHaveLength(9);
+  expect(restored("libvirt", saved, { isClone: true }).match(unique)).toBeNull();
+});
+
 test("a Xen clone takes no card's name; its IPv6 address is not taken for a MAC address", () => {
   const ip = "fd:10:20:30:40:50:60:70";
   const saved = JSON.stringify({ vifs: [{ mac: "00:16:3e:00:00:01", vifname: "web0", ip }] });

@@ -1,6 +1,6 @@
 /** Tests what two hosts do with a domain as `virt-install` makes it, on the recorded answers of two versions of libvirt. */
 
-import { existsSync, mkdirSync, mkdtempSync, renameSync, rmSync, writeFileSync } from "node:fs";
+import { existsSync, mkdirSync, mkdtempSync, readFileSync, renameSync, rmSync, writeFileSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { gzipSync } from "node:zlib";
@@ -13,12 +13,15 @@ import { Definitions } from "../../../../node/hypervisors/libvirt/definitions.ts
 import { readDomain } from "../../../../node/hypervisors/libvirt/domain-xml.ts";
 import { Elsewhere, elsewhereFolder } from "../../../../node/hypervisors/libvirt/elsewhere.ts";
 import { differencesHere, needsOf, tryHere } from "../../../../node/hypervisors/libvirt/host-check.ts";
+import { refuseLateChanges } from "../../../../node/hypervisors/libvirt/late-changes.ts";
 import { LibvirtRestingDomains } from "../../../../node/hypervisors/libvirt/resting-domains.ts";
 import { surveyed } from "../../../../node/hypervisors/libvirt/survey.ts";
+import { layerName } from "../../../../protocol/layers.ts";
 import { cd, RecordedHost, VERSIONS } from "./recorded-host.ts";
 
 const NVRAM = "/var/lib/libvirt/qemu/nvram/web_VARS.fd";
 const LOADER = "/usr/share/OVMF/OVMF_CODE_4M.fd";
+const AS_ROOT = "<seclabel type='static' model='dac' relabel='no'><label>+0:+0</label></seclabel>";
 const NUMA = "<numatune><memory nodeset='1'/></numatune>";
 
 let folder: string;
@@ -325,6 +328,108 @@ describe("the XML of an arriving VM", () => {
     there.put("/sys/class/net/eth0", "");
     await expect(tryHere(there, await survey())).rejects.toThrow("the free name eth0");
   });
+});
+
+describe("a domain beside virsh", () => {
+  beforeEach(() => furnish("9.0"));
+
+  it.each([
+    ["dumpxml--inactive", "262144", "524288"],
+    ["dumpxml--migratable", "<graphics type='spice'", "$& passwd='example'"],
+    ["dumpxml--migratable", "</devices>", "<input type='tablet' bus='virtio'/>$&"],
+    ["dumpxml--migratable", "<source network='default'", "<link state='down'/>$&"],
+    ["dominfo", "disable", "enable"],
+  ])("stays if its %s changes at %s during a migration", async (answer, before, after) => {
+    const config = await survey();
+    here.change("dumpxml--migratable", (xml) => xml.replace(/(?<=<currentMemory[^>]*>)\d+/, "131072"));
+    await refuseLateChanges(here.libvirt, config, here.root);
+    here.change(answer, (text) => text.replace(before, after));
+    await expect(refuseLateChanges(here.libvirt, config, here.root)).rejects.toThrow("settings were changed");
+  });
+
+  it("is defined for its first start on a host, but not again after `virsh undefine`", async () => {
+    const vm = { ...spec, config: await survey() };
+    const start = () => definitionsOf(there).give(vm, { isNew: false });
+    const defines = () => there.answer("asked").match(/^define$/gm)?.length;
+    there.fail("dominfo", "Domain nicht gefunden", 42);
+    await start();
+    const { message } = await start().catch((error) => error);
+    expect([message, defines()]).toEqual([
+      expect.stringMatching(/sojourn release web.*sojourn restore web/),
+      1,
+    ]);
+    expect(readFileSync(/virsh define ([^`]+)/.exec(message)![1]!, "utf8")).toBe(
+      there.answer("define.given"),
+    );
+    // The VM leaves, and comes back by a failover.
+    await definitionsOf(there).take(uuid);
+    await start();
+    expect(defines()).toBe(2);
+  });
+
+  it("is not defined again if libvirt had it before Sojourn did, nor started after `virsh migrate`", async () => {
+    const vm = { ...spec, config: await survey() };
+    const start = () => definitionsOf(here).give(vm, { isNew: false });
+    await start();
+    here.put("answers/domstate", "shut off (migrated)");
+    await expect(start()).rejects.toThrow("could run twice");
+    here.fail("dominfo", "Domain nicht gefunden", 42);
+    await expect(start()).rejects.toThrow("libvirt no longer has this VM");
+  });
+
+  it("keeps its host's settings when a restore replaces its disks", async () => {
+    here.change("dumpxml--inactive", (xml) => xml.replace("</domain>", `${AS_ROOT}$&`));
+    const vm = { ...spec, config: await survey() };
+    writeFileSync(vm.vbds[0]!.path!, "restored");
+    await definitionsOf(here).keepHostSettings(vm);
+    // A daemon that was killed repeats the step, after libvirt has forgotten the VM.
+    writeFileSync(vm.vbds[1]!.path!, "restored");
+    here.fail("dumpxml--inactive", "Domain nicht gefunden", 42);
+    await definitionsOf(here).keepHostSettings(vm);
+    expect(await definitionsOf(here).settle(vm, "definition")).toContain("<label>+0:+0</label>");
+  });
+
+  it("gets its CD's own path again when it comes home", async () => {
+    const home = JSON.parse(await survey());
+    const layer = { sha256: "a".repeat(64), sizeBytes: 64 << 10, format: "raw" } as const;
+    const file = join(here.imageFolder, layerName(layer));
+    const config = JSON.stringify({ ...home, layers: [{ ...layer, file: iso }] }).replaceAll(iso, file);
+    const drive = async () =>
+      readDomain(await definitionsOf(here).settle({ ...spec, config }, "definition")).media[0]!.path;
+    expect(await drive()).toBe(iso);
+    here.put(iso, cd("another one"));
+    expect(await drive()).toBe(file);
+  });
+
+  it("is refused before anything depends on it, if the other libvirt refuses its definition", async () => {
+    const config = await survey();
+    there.fail("validate", "unknown sound model 'virtio'", 67);
+    await expect(tryHere(there, config)).rejects.toThrow("refuses the VM's definition: unknown sound model");
+    there.recover("validate");
+    for (let tries = 0; tries < 2; tries++) await tryHere(there, config);
+    expect(there.answer("asked").match(/^(?:validate|define)$/gm)).toEqual(["validate", "validate"]);
+  });
+
+  it("needs its card's port group", async () => {
+    here.change("dumpxml--inactive", (xml) => xml.replace("<source network='default'", "$& portgroup='dmz'"));
+    await expect(tryHere(there, await survey())).rejects.toThrow(
+      "the port group dmz of libvirt's network default",
+    );
+    there.put("answers/net-dumpxml", "<network><portgroup name='dmz'/></network>");
+    await tryHere(there, await survey());
+  });
+});
+
+it("an older libvirt gets a definition without what a newer one has added, and with the same firmware", async () => {
+  furnish("11.3");
+  const older = new RecordedHost(join(folder, "older"), "9.0", here.imageFolder);
+  const vm = { ...spec, config: await survey() };
+  const [same, fitted] = await Promise.all(
+    [there, older].map((host) => definitionsOf(host).settle(vm, "definition")),
+  );
+  expect(same).toMatch(/<os firmware='efi'>.*<firmware>.*itco/s);
+  expect(fitted).not.toMatch(/firmware=|<firmware>|itco/);
+  expect(fitted).toMatch(new RegExp(`>${LOADER}</loader>.*i6300esb`, "s"));
 });
 
 function onBridge(xml: string): string {

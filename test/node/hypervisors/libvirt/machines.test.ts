@@ -4,7 +4,9 @@ import { mkdtempSync, rmSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { afterEach, beforeEach, expect, it } from "vitest";
+import type { DomainSpec } from "../../../../node/hypervisors/hypervisor.ts";
 import { parseLibvirtConfig } from "../../../../node/hypervisors/libvirt/config.ts";
+import { Definitions } from "../../../../node/hypervisors/libvirt/definitions.ts";
 import { readDomain } from "../../../../node/hypervisors/libvirt/domain-xml.ts";
 import { LibvirtMachines } from "../../../../node/hypervisors/libvirt/machines.ts";
 import { surveyed } from "../../../../node/hypervisors/libvirt/survey.ts";
@@ -58,14 +60,29 @@ it.each<[string, () => unknown]>([
   expect(await saved()).toContain("edited");
 });
 
-it("saves the last XML of a VM with a host device, and adds a new disk without its boot order", async () => {
-  edit("</devices>", `<hostdev/>${DISK}$&`);
+it("saves the present XML without a host device or a shared folder, which a restore on this host puts back", async () => {
+  const address = /<address type='pci'[^>]*bus='0x01'[^>]*>/.exec(host.answer("dumpxml--inactive"))![0];
+  const folder = `<filesystem type='mount'><source dir='/srv'/><target dir='media'/>${address}</filesystem>`;
+  edit("</devices>", `<hostdev/>${folder}$&`);
+  expect(await saved()).toMatch(/^(?!.*(?:hostdev|filesystem)).*edited/s);
+  const config = await machines.settingsToSave(vm);
+  const restored = await new Definitions({ ...host, host }).settle(
+    { ...vm, config } as DomainSpec,
+    "definition",
+  );
+  expect(restored).toMatch(/<hostdev\/>.*<source dir='\/srv'\/>/s);
+  expect(restored.split(address)).toHaveLength(2);
+});
+
+it("saves the last XML if a card can no longer move, and adds a new disk without its boot order", async () => {
+  edit("</interface>", "<script path='/srv/up'/>$&");
+  edit("</devices>", `${DISK}$&`);
   vm = { ...vm, vbds: [...vm.vbds, { name: "vdz", path: "/more.raw" }] };
-  expect(await saved()).toContain("<serial>more</serial>");
+  expect(await saved()).toMatch(/<interface.*<serial>more<\/serial>/s);
   expect(await saved()).not.toMatch(/edited|order='7'/);
 });
 
-it("saves the present UEFI variables with the last XML", async () => {
+it("saves the present UEFI variables of a VM that cannot move", async () => {
   edit("</devices>", "<hostdev/>$&");
   const before = parseLibvirtConfig(vm.config);
   host.put(readDomain(before.xml).firmware.nvram!.path, "new variables");

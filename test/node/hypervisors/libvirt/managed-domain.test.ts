@@ -175,17 +175,30 @@ function sees(what: string, holds: () => unknown): Promise<unknown> {
 }
 
 /** Takes the domain over anew, as `create --from-libvirt` does. Its definition has 64 MiB, and its guest 32 MiB. */
-async function takeOver(): Promise<DomainRecord> {
+async function takeOver(edit = (xml: string) => xml, notes: string[] = []): Promise<DomainRecord> {
   await metadata.domains.remove(ID, { sync: true });
   host.put(HOOK_PATH, "");
   const recorded = readFileSync(join(import.meta.dirname, "recorded-domain.xml"), "utf8");
-  const xml = recorded.replace("/srv/vm.img", disk);
+  const xml = edit(recorded.replace("/srv/vm.img", disk));
   host.put("answers/dumpxml--migratable", xml);
   host.put("answers/dumpxml--inactive", xml.replaceAll("32768", "65536"));
   const { name, config } = record;
   const vbds = [{ name: "vda", path: disk }];
-  return domains.create({ name, config, vbds, hypervisor: "libvirt", memoryBytes: 64 << 20 });
+  return domains.create({ name, config, vbds, hypervisor: "libvirt", memoryBytes: 64 << 20 }, (note) =>
+    notes.push(note),
+  );
 }
+
+test("a domain that cannot move is taken over and saved, unless that is because of a disk", async () => {
+  const notes: string[] = [];
+  says("running (booted)");
+  host.giveQemu(UUID);
+  await expect(takeOver((xml) => xml.replace("</disk>", "<transient/>$&"))).rejects.toThrow("<transient>");
+  const record = await takeOver((xml) => xml.replace("</devices>", "<hostdev/>$&"), notes);
+  expect(notes).toEqual([expect.stringMatching(/cannot migrate: .*<hostdev/)]);
+  await expect(domains.survey(record)).rejects.toThrow("<hostdev");
+  expect(JSON.parse((await domains.surveyToSave(record)).config).definition).toContain("65536");
+});
 
 test("a domain that is off stays off when it is taken over", async () => {
   const { id } = await takeOver();

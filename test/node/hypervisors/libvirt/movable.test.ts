@@ -1,11 +1,10 @@
-/** Tests that `doctor`, `create` and `migrate` give one answer, and how volumes are read and given back. */
+/** Tests that `doctor` and `migrate` give one answer, and how volumes are read and given back. */
 
 import { mkdtempSync, rmSync, writeFileSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { afterEach, beforeEach, describe, expect, it } from "vitest";
 import { examineLibvirt } from "../../../../node/cli/doctor/libvirt.ts";
-import { readLibvirtDomain } from "../../../../node/cli/setup/from-libvirt.ts";
 import type { HypervisorError } from "../../../../node/hypervisors/errors.ts";
 import type { DomainSpec } from "../../../../node/hypervisors/hypervisor.ts";
 import { Definitions } from "../../../../node/hypervisors/libvirt/definitions.ts";
@@ -60,15 +59,26 @@ it.each<[string, () => unknown]>([
   ["checkpoints", () => host.put("answers/checkpoint-list", "monday\n")],
   ["<hostdev", () => host.change("dumpxml--inactive", (xml) => xml.replace("</devices>", "<hostdev/>$&"))],
   ["UEFI variables are in", () => host.change("dumpxml--inactive", (xml) => xml.replace("web_VARS", "b"))],
-])("doctor, create and migrate refuse a VM with the same words: %s", async (words, spoil) => {
+])("doctor and migrate refuse a VM with the same words: %s", async (words, spoil) => {
   spoil();
   const refusal = await refusalOf(surveyed(host, spec, { state: "running" }));
   const { reason, remedy } = refusal as { reason: string; remedy: string };
   expect(reason).toContain(words);
-  expect(await refusalOf(readLibvirtDomain("web", undefined, host.libvirt))).toEqual(refusal);
   const findings = await examineLibvirt({ ...host, dataDir: "/data" }, host.root);
   expect(findings.at(-1)).toMatchObject({ state: "limited", found: `web: ${reason}`, remedy });
 });
+
+it.each(["<target dev='vda'", "</source>"])(
+  "the remedy for an <encryption> at %s keeps the data",
+  async (place) => {
+    edit((xml) =>
+      xml.replace(/<source (file=[^>]*)\/>/, "<source $1></source>").replace(place, "<encryption/>$&"),
+    );
+    expect(await refusalOf(surveyed(host, spec, { state: "running" }))).toMatchObject({
+      remedy: expect.stringContaining("decrypt the disk into a new file"),
+    });
+  },
+);
 
 describe("the remedy for an external snapshot", () => {
   const remedyWhile = async (state: "running" | "shutoff"): Promise<string> =>

@@ -65,7 +65,7 @@ const XML = `<domain type='qemu'>
   </devices>
 </domain>`;
 const NETWORK =
-  "<network><name>direct</name><forward mode='bridge'><interface dev='wire'/></forward></network>";
+  "<network><name>direct</name><forward mode='bridge'><interface dev='wire'/></forward><portgroup name='dmz'/></network>";
 
 describe.skipIf(LACK !== undefined)(`a real libvirt${LACK ? ` (this machine lacks ${LACK})` : ""}`, () => {
   /** A link by which this machine and the host itself both reach the host's files. */
@@ -155,6 +155,19 @@ describe.skipIf(LACK !== undefined)(`a real libvirt${LACK ? ` (this machine lack
       await expect(qmp.acquire(uuid)).rejects.toMatchObject({ detail: { isAbsent: true } });
     }
     await expect(askAgent()).rejects.toMatchObject({ isOff: true });
+  });
+
+  it("says whether it would accept a definition, and changes nothing; knows a network's port groups", async () => {
+    await libvirt.tryDefinition(XML);
+    const withDevice = (device: string) => libvirt.tryDefinition(XML.replace("</devices>", `${device}$&`));
+    await expect(withDevice("<watchdog model='itco'/>")).rejects.toThrow("itco");
+    // This one parses, and fails only in the validation.
+    await expect(
+      withDevice("<input type='passthrough' bus='usb'><source evdev='/dev/null'/></input>"),
+    ).rejects.toThrow();
+    expect(await libvirt.domains()).toEqual([{ name: NAME, uuid: UUID, id: -1 }]);
+    const groups = ["dmz", "other"].map((name) => libvirt.hasPortGroup("direct", name));
+    expect(await Promise.all(groups)).toEqual([true, false]);
   });
 
   it("answers a keep-alive ping", async () => {

@@ -34,6 +34,7 @@ const STATES: Record<string, [state: number, reason: number]> = {
   "shut off (unknown)": [5, 0],
   "shut off (shutdown)": [5, 1],
   "shut off (crashed)": [5, 3],
+  "shut off (migrated)": [5, 4],
   "shut off (saved)": [5, 5],
   "crashed (panicked)": [6, 1],
 };
@@ -199,6 +200,7 @@ export class RecordedHost {
         return [xdr.string(name), xdr.uuid(uuid!)];
       },
       NETWORK_IS_ACTIVE: () => this.#says("net-info", /^Active:\s+yes/m),
+      NETWORK_GET_XML_DESC: () => [xdr.string(this.#ask("net-dumpxml") || "<network/>")],
       NWFILTER_LOOKUP_BY_NAME: () => this.#do("nwfilter-dumpxml"),
       SECRET_LOOKUP_BY_UUID: () => this.#do("secret-dumpxml"),
       CONNECT_LIST_ALL_STORAGE_POOLS: () =>
@@ -241,7 +243,12 @@ export class RecordedHost {
       DOMAIN_HAS_MANAGED_SAVE_IMAGE: () => this.#says("dominfo", /^Managed save:\s+yes/m),
       DOMAIN_SET_AUTOSTART: (values) =>
         this.#do(`autostart ${uuidIn(values)}${values.boolean() ? "" : " --disable"}`),
-      DOMAIN_DEFINE_XML: (values) => this.#give("define", values.string()),
+      DOMAIN_DEFINE_XML: (values) => {
+        const xml = values.string();
+        if (!/<name>[^<]*\n/.test(xml)) return this.#give("define", xml);
+        this.#give("validate", xml);
+        throw new LibvirtError("invalid char in name", ERROR_NUMBER.xmlDetail);
+      },
       DOMAIN_CREATE_XML: (values) => this.#give("create", values.string()),
       DOMAIN_UNDEFINE_FLAGS: (values) => {
         const [uuid, flags] = [uuidIn(values), values.int()];
