@@ -474,9 +474,9 @@ export class HostDomains {
     const hypervisor = this.hypervisor(record.hypervisor);
     const disks = { domains: this, status: () => hypervisor.status(id) };
     await refuseFullDisks(record, disks);
-    // Refuse to drain a guest whose disk file was deleted: its shutdown would lose the only copy.
+    // Refuse to stop a guest whose disk file was deleted: its shutdown would lose the only copy.
     const files = this.vbds.guestFiles(id);
-    if (shutdown.isDrain && files?.hasDeleted) files.refuseDisplaced();
+    if (files?.hasDeleted) files.refuseDisplaced();
     const isKnown = await this.beginLastWindow(id);
     if (shutdown.isDrain) await this.#drained.add(record);
     else await this.#drained.remove(id);

@@ -254,7 +254,7 @@ function fateOf(
   const copy = toType`cp --backup=numbered --sparse=always ${link} ${path}`;
   const keep =
     hypervisor.manager === undefined
-      ? `${toType`sojourn migrate ${name} HOST`} or ${toType`sojourn backup ${name} --to FOLDER`} saves the guest's disk`
+      ? `${toType`sojourn migrate ${name} HOST`} or ${toType`sojourn backup ${name} --to FOLDER`} saves the guest's disk; ${toType`sojourn destroy ${name}`} gives it up`
       : `to keep the guest's disk, ${toType`virsh suspend ${hypervisor.manager.uuidOf(config)}`}, ${copy}, ${restartOf(name)}`;
   if (isDeleted) return { uses: "a deleted file, which is lost when the guest ends", keep };
   const uses = "a file that a mount or unmount has hidden; a file that is visible there may be older";

@@ -1,6 +1,6 @@
 /** No step deletes a state of a VM's disks that exists nowhere else. */
 
-import { readFileSync, utimesSync, writeFileSync } from "node:fs";
+import { readFileSync, rmSync, utimesSync, writeFileSync } from "node:fs";
 import { describe, expect, test } from "vitest";
 import { disown } from "../../../../node/control/recovery/repair.ts";
 import { BLOCK_SIZE_BYTES } from "../../../../protocol/units.ts";
@@ -156,4 +156,14 @@ test("a former host keeps its copy if an adoption has lost that generation", asy
   await alpha.adopt(id, { heard: 3 });
   await alpha.migrate(id, beta);
   expect([asked, await statesOn(beta, id)]).toEqual([[2], { "2.end": 2 }]);
+});
+
+test("`stop` leaves a guest running whose disk's file is deleted", async () => {
+  const { alpha } = await startHosts();
+  const id = await alpha.create();
+  await alpha.write(id, { block: 0, byte: 7 });
+  rmSync(await alpha.pathOf(id));
+  await expect(alpha.service.domains.halt(id)).rejects.toMatchObject({ code: "VBD_REPLACED" });
+  const { folder } = await alpha.backUp(id);
+  expect(readFileSync(`${folder}/root.raw`)[0]).toBe(7);
 });
