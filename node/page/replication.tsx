@@ -20,7 +20,8 @@ type Props = { domain: DomainDetail; refusal: string | undefined };
 
 export function Replication({ domain, isHere }: { domain: DomainDetail; isHere: boolean }) {
   const { id, name, hostName, replicas, protection = [] } = domain;
-  const hasPoints = protection.length > 0 || replicas.length > 0;
+  // On the VM's host, a left-over copy may have the points of a replication that has ended.
+  const hasPoints = protection.length > 0 || replicas.some(({ kind }) => isHere || kind === "replica");
   const listed = useResource<List<Protection>>(
     hasPoints ? `/domains/${part(id)}/points` : undefined,
     ASK_AGAIN_MS,
