@@ -15,7 +15,7 @@ import { flipBit } from "../rot.ts";
 import { losePower, refusal, sojourn, sojournJson } from "./hosts.ts";
 import { qemuImg } from "./qcow2-images.ts";
 import { CAN_RUN_QEMU } from "./sector-stage.ts";
-import { shareCluster } from "./shared-cluster.ts";
+import { joinedHost, shareCluster } from "./shared-cluster.ts";
 
 const PATIENCE_MS = 400_000;
 const MIB = 2 ** 20;
@@ -244,12 +244,21 @@ test(
       const { restart } = await alpha.call("show", { domain });
       return (restart?.state === "ready" && restart.voters.every(({ answers }) => answers)) || undefined;
     });
+    const outsider = await joinedHost(gamma, "delta");
+    await until("delta knows the VM", () => outsider.call("show", { domain }).catch(() => undefined));
     await losePower(alpha);
-    const notice = async () =>
-      (await gamma.call("status", {})).wants.find(({ code }) => code === "DOMAIN_RESTARTED");
-    const { says } = await until("the failover", notice, { timeoutMs: 120_000 });
+    const notice = async (host = gamma) =>
+      (await host.call("status", {})).wants.find(({ code }) => code === "DOMAIN_RESTARTED");
+    const { says } = await until("the failover", () => notice(), { timeoutMs: 120_000 });
     expect(says).toMatch(/restarted on gamma.*the replica on beta was damaged, and passed over/);
     expect(stage.isSound(gamma)).toBe(true);
+    // A host that is no voter reports the failover too, until it is acknowledged.
+    expect(await until("delta reports it", () => notice(outsider))).toMatchObject({
+      says: expect.stringMatching(/restarted on gamma .* because alpha was lost/),
+      remedy: expect.stringContaining(`--acknowledge ${domain}\` on gamma ends`),
+    });
+    await gamma.call("acknowledge", { domain });
+    await until("delta's notice ends", async () => (await notice(outsider)) === undefined || undefined);
   },
   PATIENCE_MS,
 );
