@@ -98,7 +98,7 @@ test("recover --adopt compares the recovery points of two replicas of one genera
   const { says, remedy } = await until("gamma has a point of beta, and names its own", async () => {
     return (await gamma.call("status", {})).wants.find(({ code }) => code === "COPY_NEWER");
   });
-  expect(says).toContain("gamma keeps the later one");
+  expect(says).toContain("gamma keeps the state of");
   expect(remedy).toContain(`--point ${newer} `);
   await sojournJson(gamma, "backup", "web", "--point", newer, "--to", join(three.folder, "rescued"));
 });
