@@ -65,7 +65,7 @@ export function addMigrate(program: Command): void {
     .option("--first", "put it at the head of the queue, also if it waits")
     .option(
       "--drop-points",
-      "give up the destination's older recovery points (see `protect --keep`), and its newest one if there is no space to keep it",
+      "give up the destination's older recovery points, and its newest if there is no space for it",
     )
     .option(
       "--slow-writes <percent>",

@@ -44,7 +44,8 @@ describe.skipIf(LACK !== undefined)(`the manual${LACK ? ` (this machine lacks ${
   async function typeBlockOf(page: string): Promise<void> {
     const text = readFileSync(new URL(`../../${page}`, import.meta.url), "utf8");
     const block = text.match(/```\w+\n.*?\n```/gs)!.find((each) => each.includes("sojourn create"))!;
-    for (const [, folder] of block.matchAll(/^mkdir -p (\S+)/gm)) await libvirt.run("alpha", "mkdir", "-p", folder!);
+    for (const [, folder] of block.matchAll(/^mkdir -p (\S+)/gm))
+      await libvirt.run("alpha", "mkdir", "-p", folder!);
     for (const [line, prompt = "alpha", command] of block.matchAll(/^(?:(\w+)# )?sojourn ([^#\n]+).*$/gm)) {
       const words = command!.trim().split(" ");
       // `Cluster.start` has formed the cluster.

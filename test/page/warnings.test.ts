@@ -75,7 +75,10 @@ describe.skipIf(LACKING !== undefined)(`warnings on the page${LACKING ? ` (lacks
     const dialog = page.getByRole("dialog");
     await page.getByText("3 points kept").waitFor();
     await click(page, "Replicate web");
-    await dialog.getByText(/^beta has 3 recovery points of web\. Points beyond .* are deleted/).waitFor();
+    const keep = dialog.getByLabel("Points to keep");
+    expect([await keep.inputValue(), await dialog.getByText("are deleted").count()]).toEqual(["3", 0]);
+    await keep.fill("1");
+    await dialog.getByText(/^beta has 3 recovery points of web\. Those beyond .* are deleted/).waitFor();
     await click(page, "Replicate");
     await dialog.getByText("beta deletes the recovery points").waitFor();
     await click(page, "Close", "Turn failover on", "Turn on");

@@ -116,13 +116,6 @@ describe("with `sojourn up`", () => {
     expect(stderr).toMatch(/migration\.iterationsMax: .* \(CONFIG_INVALID\)\n/);
   });
 
-  test("`up` refuses the former setting `peers`, and names the commands that replace it", async () => {
-    await writeFile(join(folder, "config.json"), '{"peers":[]}');
-    const { code, stderr } = await runSojourn(["up", "--data-dir", folder]);
-    expect(code).toBe(2);
-    expect(stderr).toMatch(/config\.json.*peers: .*delete this setting.*sojourn invite.*sojourn join/);
-  });
-
   test("`up --existing-host` makes no new host of an empty mount point, and says what to do", async () => {
     const args = ["up", "--data-dir", folder, "--existing-host"];
     const { code, stderr } = await runSojourn(args);

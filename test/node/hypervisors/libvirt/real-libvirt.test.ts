@@ -21,6 +21,7 @@ import { agentOf } from "../../../../node/data/quiesce/guest-agent.ts";
 import { type DomainSpec, type DomainState, isOff } from "../../../../node/hypervisors/hypervisor.ts";
 import { LibvirtConnections } from "../../../../node/hypervisors/libvirt/connections.ts";
 import { askStatus } from "../../../../node/hypervisors/libvirt/domain-state.ts";
+import { readDomain } from "../../../../node/hypervisors/libvirt/domain-xml.ts";
 import { EarlierStays } from "../../../../node/hypervisors/libvirt/earlier-stays.ts";
 import {
   Elsewhere,
@@ -30,6 +31,7 @@ import {
 } from "../../../../node/hypervisors/libvirt/elsewhere.ts";
 import { FirmwareStates } from "../../../../node/hypervisors/libvirt/firmware-state.ts";
 import { differencesHere } from "../../../../node/hypervisors/libvirt/host-check.ts";
+import { resourcesOf } from "../../../../node/hypervisors/libvirt/host-resources.ts";
 import { Libvirt } from "../../../../node/hypervisors/libvirt/libvirt.ts";
 import { LibvirtHypervisor } from "../../../../node/hypervisors/libvirt/libvirt-hypervisor.ts";
 import { LibvirtOutgoingMemory } from "../../../../node/hypervisors/libvirt/outgoing-memory.ts";
@@ -186,7 +188,8 @@ describe.skipIf(LACK !== undefined)(`a real libvirt${LACK ? ` (this machine lack
     ["a-model-of-the-future", true],
   ])("knows whether a guest on the processor %s is refused", async (model, isFatal) => {
     const cpu = `<cpu mode='custom' match='exact'><model>${model}</model></cpu>`;
-    const needs = JSON.stringify({ machine: MACHINE, cpu, isHostsCpu: true, hasGenid: false });
+    const resources = { next: resourcesOf(readDomain(XML)) };
+    const needs = JSON.stringify({ machine: MACHINE, cpu, isHostsCpu: true, hasGenid: false, resources });
     const host = {
       libvirt,
       elsewhere: new Elsewhere(folder),
