@@ -13,7 +13,7 @@ export const WITH_LANES = "SOJOURN_LANES=2";
 export const GATE: Gate = {
   setup: step("setup", `. .ci/steps.sh; prepare; ${BUNDLE}`, { minutes: 2 }),
   steps: [
-    step("ci", "env -u SOJOURN_BUNDLE bash .ci/run", { minutes: 40, needs: [ROOT, DEBIAN_12] }),
+    step("ci", "env -u SOJOURN_BUNDLE bash .ci/run", { minutes: 48, needs: [ROOT, DEBIAN_12] }),
     // Without root, a week fills no disk.
     labStep("week-lists", `--no-shrink --replay ${WEEK}/lists/*.txt`, { minutes: 10, needs: [ROOT] }),
     labStep("week-layers-lists", `--layers --no-shrink --replay ${WEEK}/lists/layers/*`, {

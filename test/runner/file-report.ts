@@ -7,7 +7,7 @@ import type { Reporter, SerializedError, TestCase, TestModule } from "vitest/nod
 import { ALLOWED_SKIPS } from "./allowed-skips.ts";
 
 /** Starts of daemons are the largest cost of a run. Unlike a time, their number is the same on every machine. */
-export const DAEMON_STARTS_MAX = 550;
+export const DAEMON_STARTS_MAX = 520;
 
 const FAILURE_CHARS = 300;
 

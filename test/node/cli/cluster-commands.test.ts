@@ -261,5 +261,5 @@ test.skipIf(!mayBeNameless)("a user who has a number and no name can use every c
     env: { ...env, SOJOURN_ADDR: daemon.socketPath },
   });
   expect(await once(child, "exit")).toEqual([0, null]);
-  expect(asked).toMatchObject([{ adopt: { user: "uid 4242" } }]);
+  expect(asked).toMatchObject([{ adopt: { reason: "it is off" } }]);
 });

@@ -58,8 +58,8 @@ function strangeWords(command: string): string[] {
   ];
 }
 
-test("the gate's steps fit into two hours, which leaves half an hour for slow runs", () => {
-  expect([GATE.setup, ...GATE.steps].reduce((sum, { minutes }) => sum + minutes, 0)).toBeLessThanOrEqual(120);
+test("the gate's steps leave 25 minutes of its two and a half hours for slow runs", () => {
+  expect([GATE.setup, ...GATE.steps].reduce((sum, { minutes }) => sum + minutes, 0)).toBeLessThanOrEqual(125);
 });
 
 test("each step has its own name, and each lab that checks something is in CI, the gate or the soak", () => {

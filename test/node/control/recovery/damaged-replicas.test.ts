@@ -3,6 +3,7 @@
 import { expect, test } from "vitest";
 import { type AdoptionDeps, refuseOlder } from "../../../../node/control/recovery/adoption-checks.ts";
 import type { Testimony } from "../../../../protocol/recovery.ts";
+import { MemoryMetadata } from "../../../storage/metadata/memory-metadata.ts";
 
 type Host = "beta" | "gamma";
 
@@ -13,6 +14,7 @@ function adoptOn(host: Host, { gammasGeneration = 3, althoughOlder = false } = {
     gamma: { points: [{ name: `${gammasGeneration}.4`, atMs: 4000 }], damagedBytes: 0 },
   };
   const deps = {
+    metadata: new MemoryMetadata(),
     living: () => [host === "beta" ? "gamma" : "beta"],
     copiesOf: () => [],
     nameOf: (other: Host) => other,

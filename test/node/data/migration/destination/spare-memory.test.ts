@@ -1,5 +1,6 @@
 import { expect, it } from "vitest";
 import { hostPaths } from "../../../../../node/config/host-paths.ts";
+import { KeptMemory, type KeptMemoryDeps } from "../../../../../node/data/domains/copies/kept-memory.ts";
 import { HostDomains, type HostDomainsDeps } from "../../../../../node/data/domains/host-domains.ts";
 import {
   DomainReception,
@@ -32,7 +33,11 @@ it.each([
     room.promise("m2", { diskBytes: 0, memoryBytes: 2 * MUCH });
     const incoming = { migration: "m1", generation: 1, domain, state: "running" as const, source: "A" };
     const reception = new DomainReception(
-      { domains, room } as Partial<IncomingDomainDeps> as IncomingDomainDeps,
+      {
+        domains,
+        room,
+        keptMemory: new KeptMemory({ paths } as KeptMemoryDeps),
+      } as Partial<IncomingDomainDeps> as IncomingDomainDeps,
       incoming,
     );
     expect(Math.round(-reception.spareMemoryBytes() / MUCH) + 0).toBe(needed);
