@@ -14,6 +14,7 @@ function adoptOn(host: Host, { gammasGeneration = 3, althoughOlder = false } = {
     gamma: { points: [{ name: `${gammasGeneration}.4`, atMs: 4000 }], damagedBytes: 0 },
   };
   const deps = {
+    self: host,
     metadata: new MemoryMetadata(),
     living: () => [host === "beta" ? "gamma" : "beta"],
     copiesOf: () => [],
