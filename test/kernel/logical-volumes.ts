@@ -263,8 +263,11 @@ describe("zeroes on a thin volume", () => {
     ["y", 0],
     ["n", 100],
   ] as const) {
-    test(`take ${usedPercent} % of its space after \`lvchange --zero ${zero}\``, async () => {
-      sh(`lvchange --yes --zero ${zero} copies/pool && lvcreate --yes ${KINDS.thin} --name web copies`);
+    test(`take ${usedPercent} % of its space in a pool with \`--zero ${zero}\``, async () => {
+      // `lvchange` fails if it has nothing to change, and the pool zeroes already.
+      const setZero = (value: string) => zero === "n" && sh(`lvchange --yes --zero ${value} copies/pool`);
+      setZero(zero);
+      sh(`lvcreate --yes ${KINDS.thin} --name web copies`);
       // The kernel gets a changed table of the pool only at its next activation.
       boot();
       const store = DeviceBlockStore.open(VOLUME);
@@ -272,7 +275,7 @@ describe("zeroes on a thin volume", () => {
       await store.flush();
       await store.close();
       const used = Number(sh("lvs --noheadings --options data_percent copies/web"));
-      sh("lvchange --yes --zero y copies/pool");
+      setZero("y");
       expect(used).toBe(usedPercent);
     });
   }
