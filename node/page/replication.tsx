@@ -178,7 +178,7 @@ function ScheduleButton({ domain, refusal, held, present }: ScheduleProps) {
     const typed = signal<Typed>({ host: hosts[0]! });
     return {
       title: present ? `Change the replication of ${name}?` : `Replicate ${name}?`,
-      text: <ScheduleForm {...{ name, hosts, held, present, typed }} />,
+      text: <ScheduleForm name={name} hosts={hosts} held={held} present={present} typed={typed} />,
       yes: present ? "Change" : "Replicate",
       no: "Not now",
       run: () => {

@@ -6,12 +6,12 @@ import { sha256 } from "../e2e/hosts.ts";
 import { qemuImg } from "../e2e/qcow2-images.ts";
 
 export const FACTS_FILE = "facts.json";
-/** Of the encrypted export. */
+/** The passphrase opens the encrypted export. */
 export const PASSPHRASE = "an old passphrase of the archive";
 
 type Point = { name: string; sha256: string };
 
-/** What was true when the archive was made. `image` is the hash of what the guest of that VM sees. */
+/** These facts held when the archive was made. `image` is the hash of that VM's disk, as its guest sees it. */
 export type Facts = { token: string; db?: { older: Point; newer: Point }; image?: string };
 
 /** The release that brought each feature. `points` stands for failover, backups, exports and qcow2 images, too. */

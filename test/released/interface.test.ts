@@ -8,7 +8,7 @@ import { brokenLines, interfaceLines } from "./interface-lines.ts";
 
 const ROOT = join(import.meta.dirname, "..", "..");
 
-/** What this version has dropped on purpose. The changelog has an upgrade step for each entry. */
+/** This version has dropped these parts on purpose. The changelog has an upgrade step for each entry. */
 const REMOVED: readonly RegExp[] = [
   // The former names of flags.
   /^command (create|set) --(rename-|remove-)?vbd=$/,

@@ -1,4 +1,4 @@
-/** What labs, and steps of the release gate and the soak, need from a machine. */
+/** A need is something that a machine must have for a lab, or for a step of the gate or the soak. */
 
 import { spawnSync } from "node:child_process";
 import { totalmem } from "node:os";

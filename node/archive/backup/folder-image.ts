@@ -44,7 +44,7 @@ const WINDOW_BYTES = { mixed: 2 ** 30, uniform: 2 ** 32 - 2 ** 22 };
  */
 export type ServedDisk = { socketPath: string; exportName: string; isIncremental: boolean };
 
-/** What reading a disk fills in: the new backup's checksums, and the blocks in doubt. */
+/** The read of a disk fills in the new backup's checksums, and the blocks in doubt. */
 type Found = { sums: SumFile; doubted: DoubtedBlock[] };
 
 /** `scrubbed` is undefined for an image without checksums. `asidePath`, `doubted`: see `ImageUpdate`. */

@@ -52,7 +52,7 @@ export type IncomingPointsDeps = Omit<ReceptionDeps, "kept"> &
 /** `mayDropPoints`: the operator gives the replica's other states up. */
 type AdoptionChoice = { point: string | undefined; isFailover: boolean; mayDropPoints?: boolean | undefined };
 
-/** What the operator has to know. `pointsLost` names the states that a failover has given up. */
+/** An adoption's notes for the operator. `pointsLost` names the states that a failover has given up. */
 type AdoptionNotes = { notes: string[]; pointsLost?: string };
 
 /** A session that has not sent its first message after this time is ended. */

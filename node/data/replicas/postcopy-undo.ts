@@ -70,7 +70,7 @@ export function withoutWayBack({ whole: _whole, arriving: _arriving, ...point }:
   return point;
 }
 
-/** What a migration's undo logs need of its link to the source. */
+/** The undo logs ask this whether the source is connected, and report lost points through it. */
 export type SourceLink = { isUp(): boolean; pointsLost(lost: PointsLost): void };
 
 export class PostcopyUndo {

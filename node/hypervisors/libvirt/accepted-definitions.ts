@@ -20,9 +20,12 @@ export async function refuseUndefinable({ libvirt, stays, root }: Host, config: 
   const { uuid, definition } = parseLibvirtConfig(config);
   if (definition === "") return;
   const here = forThisHost(definition, { own: stays.definitionOf(uuid), root });
-  const xml = withoutVolumes(withNvram(forVersion(here, await libvirt.version()), "/nonexistent"));
+  const version = await libvirt.version();
+  const xml = withoutVolumes(withNvram(forVersion(here, version), "/nonexistent"));
+  // libvirt can be replaced under a running daemon.
+  const question = JSON.stringify([version, xml]);
   const known = accepted.get(libvirt) ?? new Map<string, string>();
-  if (known.get(uuid) === xml) return;
+  if (known.get(uuid) === question) return;
   await libvirt.tryDefinition(xml).catch((error: unknown) => {
     if (!isRefusal(error)) throw error;
     throw badSpec(
@@ -30,5 +33,5 @@ export async function refuseUndefinable({ libvirt, stays, root }: Host, config: 
       `this host's libvirt refuses the VM's definition: ${(error as LibvirtError).text.replace(/\.$/, "")}. Change that with \`virsh edit\` where the VM is, or update libvirt here`,
     );
   });
-  accepted.set(libvirt, known.set(uuid, xml));
+  accepted.set(libvirt, known.set(uuid, question));
 }

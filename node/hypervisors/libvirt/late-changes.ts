@@ -10,7 +10,7 @@ import type { Libvirt } from "./libvirt.ts";
 import { elementsAt, parseXml, textAt, writeXml } from "./xml.ts";
 
 /**
- * What `virsh` can change in a running machine, beside adding and removing devices. The rest of its XML is not compared,
+ * `virsh` can change these elements of a running machine, and add or remove devices. The rest of its XML is not compared,
  * because the guest and Sojourn change it too: the balloon, the clock, the state of a channel, the limit on its vCPUs.
  */
 const LIVE_SETTINGS = [

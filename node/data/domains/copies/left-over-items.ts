@@ -21,7 +21,7 @@ const KINDS = [
 export type LeftOverItem = {
   kind: (typeof KINDS)[number];
   domain: string;
-  /** What the user is shown. Empty if only a record is left. */
+  /** The files that `purge` lists. Empty if only a record is left. */
   files: readonly Omit<LeftOver, "domain">[];
   /** Deletes the files, and forgets them. Returns the paths that may have stayed, such as those that the gate keeps. */
   remove(): Promise<readonly string[]>;

@@ -12,7 +12,7 @@ export class Agent {
 
   #serve(socket: Socket): void {
     socket.on("error", () => undefined);
-    // What an earlier client has not read.
+    // An earlier client has left these answers unread.
     socket.write('rn": 7}\n{"return": "frozen"}\n{"retu');
     socket.on("data", (chunk) => {
       for (const line of chunk.toString("latin1").replaceAll("\xff", "").split("\n").filter(Boolean))

@@ -18,6 +18,7 @@ import { LibvirtRestingDomains } from "../../../../node/hypervisors/libvirt/rest
 import { surveyed } from "../../../../node/hypervisors/libvirt/survey.ts";
 import { layerName } from "../../../../protocol/layers.ts";
 import { cd, RecordedHost, VERSIONS } from "./recorded-host.ts";
+import { hyper } from "./stand-in-libvirt.ts";
 
 const NVRAM = "/var/lib/libvirt/qemu/nvram/web_VARS.fd";
 const LOADER = "/usr/share/OVMF/OVMF_CODE_4M.fd";
@@ -408,6 +409,9 @@ describe("a domain beside virsh", () => {
     there.recover("validate");
     for (let tries = 0; tries < 2; tries++) await tryHere(there, config);
     expect(there.answer("asked").match(/^(?:validate|define)$/gm)).toEqual(["validate", "validate"]);
+    there.server.handlers.CONNECT_GET_LIB_VERSION = () => [hyper(8_000_000)];
+    there.fail("validate", "unknown sound model 'virtio'", 67);
+    await expect(tryHere(there, config)).rejects.toThrow("refuses the VM's definition");
   });
 
   it("needs its card's port group", async () => {
