@@ -50,16 +50,22 @@ export const REPLICATION_ERRORS = {
     host: string;
     point: string;
     path?: string;
-    way: "repair" | "name" | "adopt";
+    way: "repair" | "other" | "name" | "adopt";
   }>(
     1,
     "Another program has written to the replica, so it is not the recovery point any more.",
     ({ domain, host, point, path }) =>
       `another program has changed ${path ?? "the replica"} on ${host}, so that is not point ${point} of ${domain} any more`,
-    ({ domain, host, point, way }) =>
-      way === "repair"
-        ? `the next point repairs the replica. If the VM is off, ${toType`sojourn protect ${domain} --on ${host}`} on its host asks for one`
-        : `${way === "adopt" ? `${toType`sojourn points ${domain}`} lists the other replicas; ` : ""}the same command with ${toType`--point ${point}`} uses the disks as they are`,
+    ({ domain, host, point, way }) => {
+      const points = toType`sojourn points ${domain}`;
+      const asItIs = `the same command with ${toType`--point ${point}`} uses the disks as they are`;
+      return {
+        repair: `the next point repairs the replica. If the VM is off, ${toType`sojourn protect ${domain} --on ${host}`} on its host asks for one`,
+        other: `no later point brings this one back; ${points} lists the others`,
+        name: asItIs,
+        adopt: `${points} lists the other replicas; ${asItIs}`,
+      }[way];
+    },
   ),
   POINTS_KEPT: entry<{
     domain: string;

@@ -106,6 +106,7 @@ export function warningOf(
   const isUnique = state.ownEndUntilMs !== undefined;
   if (isUnique && isNamed)
     return `another program has written to the disks of ${what}, so they contain that program's changes`;
-  const way = isUnique ? "name" : "repair";
+  const ordinary = write?.isWritten ? "repair" : "other";
+  const way = isUnique ? "name" : ordinary;
   throw new NodeError("POINT_CHANGED", { ...names, point, way, ...(write && { path: write.path }) });
 }

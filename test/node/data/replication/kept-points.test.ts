@@ -461,6 +461,15 @@ test.each(["a whole point", "an incomplete recovery point"])(
   },
 );
 
+test("the remedy for a changed point promises a repair only until the next point has come", async () => {
+  await send(2, 3);
+  writeAsAnotherProgram();
+  const read = () => hosts.points.pin(ID, { point: "3.2", onEnd });
+  await expect(read()).rejects.toMatchObject({ remedy: expect.stringContaining("the next point repairs") });
+  await send(1, 3);
+  await expect(read()).rejects.toMatchObject({ remedy: expect.stringContaining("`sojourn points ") });
+});
+
 test("a replica whose mode alone has changed is read with a warning, and adopted", async () => {
   await send(1, 1);
   chmodSync(hosts.beta.paths.vbdFile(ID, "root"), 0o640);
