@@ -83,8 +83,7 @@ export async function planned(
   options: DrainOptions,
 ): Promise<Plan> {
   const { to: query, nearest, all } = options;
-  if (nearest && (query !== undefined || host !== undefined))
-    throw new UsageError("--nearest cannot be combined with --to, and drains only this host");
+  if (nearest && query !== undefined) throw new UsageError("use either --nearest or --to, not both");
   if (all && !nearest && query === undefined)
     throw new UsageError("--all moves every VM: say where, with --to or --nearest");
   if (options.allOrNone && !nearest && query === undefined)
@@ -103,12 +102,12 @@ export async function planned(
 }
 
 /** Throws HOST_DEAD if the VMs are to move, and every host that they could move to is known to be down. */
-async function refuseLostDestination({ call, to, nearest }: DrainPlan): Promise<void> {
+async function refuseLostDestination({ call, from, to, nearest }: DrainPlan): Promise<void> {
   if (to === undefined && !nearest) return;
   const members = (await call("members", {}).catch(() => [])).filter(({ state }) => state !== "revoked");
   if (members.length === 0) return;
   const destinations =
-    to === undefined ? members.filter(({ self }) => !self) : [namedHost(members, to.query)];
+    to === undefined ? members.filter(({ host }) => host !== from.host) : [namedHost(members, to.query)];
   const [first] = destinations;
   if (first === undefined || destinations.some(({ state }) => state !== "dead" && state !== "left")) return;
   const { hostName, state, stateSeconds = 0 } = first;

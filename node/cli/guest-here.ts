@@ -34,7 +34,7 @@ export function guestHere(options: ApiOptions, domain: string): Promise<GuestHer
     const { consoleLog } = traitsOf(hypervisor);
     const logs =
       consoleLog !== undefined
-        ? [consoleLog.path(knownAs)]
+        ? [consoleLog.path?.(knownAs) ?? guest?.consoleLogPath].filter((path) => typeof path === "string")
         : [join(folder, "console.log"), join(folder, "guest.log")];
     return {
       name,

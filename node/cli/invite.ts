@@ -53,7 +53,7 @@ async function invite({ expires, uses, list, withdraw, ...options }: InviteOptio
 
 function formatInvitation({ id, uses, expiresAt, isLocal, isUnplugged, ...reach }: Invitation): string {
   const good = `valid for ${formatCount(uses, "host")} until ${expiresAt}; keep it secret. On the new host: \`sojourn join\`, which asks for it\n`;
-  const ends = id === undefined ? "" : `${toType`sojourn invite --withdraw ${id}`} ends it before that\n`;
+  const ends = id === undefined ? "" : `${toType`sojourn end invitation ${id}`} ends it before that\n`;
   if (!isLocal) return `${good}${ends}${formatReach(reach)}`;
   if (isUnplugged)
     return `${good}${ends}Only hosts on this machine can use it, because this host has no network address now. Connect it to its network, and run this again\n`;

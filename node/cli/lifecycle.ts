@@ -50,14 +50,20 @@ async function purge(
   domain: string,
   { onlyCopy = false, ...options }: DestroyOptions,
 ): Promise<void> {
-  printResult(options, await client.call("purge", { domain, onlyCopy }), ({ name, left, replicas }) => {
-    const lines = [
-      `removed ${printable(name)} from this host for good`,
-      ...left.map((path) => `  left as it is: ${printable(path)}`),
-      ...replicas.map((host) => `  ${printable(host)} keeps its replica`),
-    ];
-    return `${lines.join("\n")}\n`;
-  });
+  printResult(
+    options,
+    await client.call("purge", { domain, onlyCopy }),
+    ({ name, left, replicas, ownerName }) => {
+      const lines = [
+        ownerName === undefined
+          ? `removed ${printable(name)} from this host for good`
+          : printable(`removed this host's copy of ${name}; the VM is on ${ownerName}`),
+        ...left.map((path) => `  left as it is: ${printable(path)}`),
+        ...replicas.map((host) => `  ${printable(host)} keeps its replica`),
+      ];
+      return `${lines.join("\n")}\n`;
+    },
+  );
 }
 
 /** Many guests that boot or shut down at once would slow each other. */

@@ -104,7 +104,7 @@ function checkOptions(domain: string, options: ProtectOptions): void {
   }
   if ((on === undefined) === (off === undefined))
     throw new UsageError(
-      `${toType`sojourn protect ${domain} --on HOST`} keeps a replica there; --off HOST ends that; --failover adds automatic failover`,
+      `${toType`sojourn protect ${domain} --on HOST`} keeps a replica there; --auto chooses the host; --failover adds automatic failover`,
     );
   if (off !== undefined && hasSchedule(options))
     throw new UsageError("--off cannot be combined with --every, --keep, --quiesce or --bandwidth");

@@ -100,11 +100,11 @@ function vbdFields(
   if (file === undefined) return [[`disk ${name}`, size]];
   const { path, attachment, bytesAllocated, uri } = file;
   const allocated = bytesAllocated === undefined ? "" : `, ${formatSize(bytesAllocated)} allocated`;
-  // Reword `attachment` only in the text output: scripts depend on its value in the JSON.
-  const way = attachment.replace(/^\w+, in a window/, "through the daemon");
-  const line: [string, string] = [`disk ${name}`, `${size}${allocated}, ${way}, ${path}`];
-  if (attachment === "closed") return [line];
-  return [line, ["  to read it", uri ?? "no NBD export: there is one only while the VM migrates"]];
+  // Name only the slow way. Scripts find every way in the JSON.
+  const way = /^\w+, in a window(.*)/.exec(attachment);
+  const slow = way === null ? "" : `, through the daemon${way[1]}`;
+  const line: [string, string] = [`disk ${name}`, `${size}${allocated}${slow}, ${path}`];
+  return uri === undefined ? [line] : [line, ["  to read it", uri]];
 }
 
 function formatValue(value: unknown): string {

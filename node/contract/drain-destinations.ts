@@ -9,6 +9,7 @@ type Host = NonNullable<PlannedMove["to"]>;
 
 type Wish = {
   call<M extends ApiMethod>(method: M, params: Api[M]["params"]): Promise<Api[M]["result"]>;
+  from: { host: string; self: boolean };
   all: boolean;
   planned?: PlannedMoves;
   without?: readonly string[];
@@ -56,7 +57,8 @@ export class DrainDestinations {
 
   #ask(params: Api["drain-plan"]["params"]): Promise<PlannedMoves> {
     const without = [...(this.#plan.without ?? []), ...(params.without ?? [])];
-    return this.#plan.call("drain-plan", { ...params, without, forecast: false });
+    const { host, self } = this.#plan.from;
+    return this.#plan.call("drain-plan", { ...params, ...(!self && { host }), without, forecast: false });
   }
 
   async #byForecast({ id, name }: DomainRow, tried: readonly string[]): Promise<Host> {

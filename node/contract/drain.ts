@@ -81,6 +81,8 @@ const HAS_LEFT = new Set(["DOMAIN_ELSEWHERE", "NOT_OWNER", "GENERATION_PASSED", 
 const HOST_IS_OUT = new Set(["HOST_DEAD", "HOST_SERVICED", "HOST_TWICE", "PEER_UNREACHABLE"]);
 /** Error codes that mean the host name is unknown or ambiguous. */
 const NO_SUCH_HOST = new Set(["HOST_UNKNOWN", "HOST_AMBIGUOUS"]);
+/** Error codes that say nothing about whether the VM can move. */
+const BAD_REQUEST = new Set(["CONTROL_BAD_PARAMS", "CONTROL_TOO_MANY_REQUESTS", "USAGE"]);
 /**
  * Exit codes of a failed migration. 3: the VM has arrived, but still needs its old host. 4: its host is not known yet.
  */
@@ -208,11 +210,10 @@ export class HostDrain {
     const { to, stopsUnmovable, isHostStopping } = this.#plan;
     if (this.#isCancelled || exitCode === EXIT_UNFINISHED) return false;
     if (this.#isMoveAskedFor && !stopsUnmovable) return false;
-    const isMistyped =
-      (to !== undefined && NO_SUCH_HOST.has(code)) || ["CONTROL_BAD_PARAMS", "USAGE"].includes(code);
+    const isUntried = (to !== undefined && NO_SUCH_HOST.has(code)) || BAD_REQUEST.has(code);
     const isOut = this.#isMoveAskedFor && (HOST_IS_OUT.has(code) || detail?.areHostsOut === true);
     const isCancelled = this.#isMoveAskedFor && code === "MIGRATION_CANCELLED";
-    return isHostStopping || (exitCode !== EXIT_UNDECIDED && !isMistyped && !isOut && !isCancelled);
+    return isHostStopping || (exitCode !== EXIT_UNDECIDED && !isUntried && !isOut && !isCancelled);
   }
 
   /** Whether this host stays up, and the named one is in maintenance: while it shuts down, it refuses every VM. */

@@ -3,6 +3,7 @@
  * the VM, host or file, and the remedy.
  */
 import { toType } from "../../protocol/command-text.ts";
+import { formatSize } from "../system/sizes.ts";
 import { BACKUP_ERRORS } from "./backup-errors.ts";
 import { ApiError } from "./control-errors.ts";
 import { type Entry, entry } from "./error-entry.ts";
@@ -66,7 +67,7 @@ const WORDS = {
   ),
   SETUP_IN_USE: entry<{ domains: readonly string[]; reason?: string; remedy?: string }>(
     1,
-    "This host has VMs that need what `setup --undo` would remove.",
+    "This host has VMs that need what `end setup` would remove.",
     ({ domains, reason = "this host still has VMs" }) =>
       `${reason}${domains.length > 0 ? `: ${domains.join(", ")}` : ""}; nothing was changed`,
     ({ remedy }) =>
@@ -316,24 +317,28 @@ const DOMAINS_AND_HOSTS = {
   ),
 } as const;
 
-function reservedWords(bytes = 0): string {
-  return bytes > 0 ? `, of which it keeps ${bytes} for its own guests and for other incoming VMs` : "";
+/** `reservedBytes`: the part of `freeBytes` that the host keeps for its own guests and for other arriving VMs. */
+type Shortage = { host: string; neededBytes: number; freeBytes: number; reservedBytes?: number };
+
+function spareText({ freeBytes, reservedBytes = 0 }: Shortage): string {
+  const spare = `${formatSize(Math.max(0, freeBytes - reservedBytes))} to spare`;
+  return reservedBytes > 0 ? `${spare}, of ${formatSize(freeBytes)} that are free` : spare;
 }
 
 /** Errors that say why a destination refuses a VM, or why a host refuses a virtual disk. */
 const REFUSALS = {
-  DESTINATION_FULL: entry<{ host: string; neededBytes: number; freeBytes: number; reservedBytes?: number }>(
+  DESTINATION_FULL: entry<Shortage & { folder?: string }>(
     1,
     "The destination has no room for the disks.",
-    ({ host, neededBytes, freeBytes, reservedBytes }) =>
-      `${host} needs ${neededBytes} bytes and has ${freeBytes} free${reservedWords(reservedBytes)}`,
+    ({ folder, ...facts }) =>
+      `${facts.host} needs ${formatSize(facts.neededBytes)}${folder === undefined ? "" : ` in ${folder}`}, and has ${spareText(facts)}`,
     ({ host }) => `make room on ${host}, or choose another host`,
   ),
-  DESTINATION_MEMORY: entry<{ host: string; neededBytes: number; freeBytes: number; reservedBytes?: number }>(
+  DESTINATION_MEMORY: entry<Shortage>(
     1,
     "The destination has too little free memory for the guest.",
-    ({ host, neededBytes, freeBytes, reservedBytes }) =>
-      `the guest needs ${neededBytes} bytes of memory, and ${host} has ${freeBytes} free${reservedWords(reservedBytes)}`,
+    (facts) =>
+      `the guest needs ${formatSize(facts.neededBytes)} of memory, and ${facts.host} has ${spareText(facts)}`,
     ({ host }) =>
       `stop a VM on ${host}, or choose another host; if guests never use all of their memory, set migration.checkMemory to false there`,
   ),

@@ -343,6 +343,8 @@ export interface Manager {
    * HYPERVISOR_IMMOVABLE if one of its disks cannot be saved.
    */
   firstSettings(spec: DomainSpec, note: (text: string) => void): Promise<string>;
+  /** Tells a user how to change the VM's hardware. */
+  howToChange(domain: Pick<DomainSpec, "name" | "config">): string;
   /** Returns the UUID by which the manager knows the VM. */
   uuidOf(config: string): string;
   /** Returns the process of the VM's guest; undefined if it has none that can be seen. */

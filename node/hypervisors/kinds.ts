@@ -33,8 +33,9 @@ export type KindTraits = {
   consoleCommand: readonly [string, ...string[]] | undefined;
   /**
    * Where another program keeps the console's output, and how to turn that on. Undefined if it is in the VM's folder.
+   * Without `path`, `Hypervisor.inspect` reports the file as `consoleLogPath`.
    */
-  consoleLog: { path(guestName: string): string; remedy: string } | undefined;
+  consoleLog: { path?(guestName: string): string; remedy: string } | undefined;
 };
 
 const unchanged = (config: string): string => config;
@@ -64,7 +65,10 @@ const KINDS: Readonly<Record<HypervisorKind, KindTraits>> = {
     agent: "libvirt",
     trial: "libvirt",
     consoleCommand: ["virsh", "--connect", "qemu:///system", "console"],
-    consoleLog: undefined,
+    consoleLog: {
+      remedy:
+        "put <log file='/var/log/libvirt/qemu/NAME-console.log'/> into its <serial> with `virsh edit`, or use `sojourn console`",
+    },
   },
   xen: {
     creation: "disks",

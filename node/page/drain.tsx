@@ -44,10 +44,7 @@ export function DrainButton({ hostName, isSelf, others, domains }: DrainButtonPr
   );
 }
 
-/**
- * Returns the choice that is preselected. `nearest` is possible only for the host that serves the page, because only a
- * VM's own host knows which other host already has most of its data.
- */
+/** Returns the choice that is preselected. */
 function firstWay([other]: readonly string[], isSelf: boolean): Way {
   if (other === undefined) return { to: "nowhere" };
   return isSelf ? { to: "nearest" } : { to: "host", name: other };
@@ -81,7 +78,7 @@ function WayQuestion({ way, others, domains, hostName }: WayQuestionProps) {
                 : { to: chosen === "nearest" ? "nearest" : "nowhere" };
             }}
           >
-            {others.length > 0 && hostName === undefined && (
+            {others.length > 0 && (
               <option value="nearest">each move to the host that lacks least of it</option>
             )}
             {others.map((name) => (

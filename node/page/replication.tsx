@@ -312,7 +312,9 @@ function EndButton({ domain, refusal, host }: Props & { host: string }) {
         {endsFailover && " It is the last one, so automatic failover ends, too."}
       </p>
     ),
-    command: commandLine`sojourn protect ${name} --off ${endsFailover ? "all" : host}`,
+    command: endsFailover
+      ? commandLine`sojourn end replication ${name}`
+      : commandLine`sojourn end replication ${name} ${host}`,
     yes: "End replication",
     no: "Go on",
     run: () =>
@@ -346,7 +348,7 @@ function FailoverButton({ domain: { id, name, restart }, refusal }: Props) {
       : {
           title: `End the automatic failover of ${name}?`,
           text: <p>The replication goes on. If its host is lost, an operator has to recover it.</p>,
-          command: commandLine`sojourn protect ${name} --no-failover`,
+          command: commandLine`sojourn end failover ${name}`,
           yes: "Turn off",
           no: "Keep it",
           run: () => change({ method: "DELETE" }),

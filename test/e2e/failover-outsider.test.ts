@@ -86,7 +86,7 @@ test("a VM with failover keeps its voters", async () => {
 
 test("the end of a VM's last replication says what becomes of its failover", async () => {
   const off = async (host: string) => (await sojourn(alpha, "protect", "web", "--off", host)).stdout;
-  expect(await off("beta")).toMatch(/still has automatic failover.*`sojourn protect web --no-failover`/);
+  expect(await off("beta")).toMatch(/still has automatic failover.*`sojourn end failover web`/);
   expect(await off("all")).toContain("automatic failover of web has ended");
   expect(await off("all")).not.toContain("failover");
 });

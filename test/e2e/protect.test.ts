@@ -230,7 +230,7 @@ test("a purged copy of a domain that is off is made again, and a revoked host's 
   await alpha.call("start", { domain: web });
   const { protection } = await untilShown(alpha, (seen) => seen.protection?.[0]?.isFailing === true);
   expect(protection?.[0]?.late).toMatch(
-    new RegExp(`^beta was revoked.*\`sojourn protect ${web} --off beta\``),
+    new RegExp(`^beta was revoked.*\`sojourn end replication ${web} beta\``),
   );
   expect(await sojournJson(alpha, "protect", web, "--off", "beta")).toMatchObject({ protection: [] });
 });

@@ -244,7 +244,7 @@ describe.skipIf(!CAN_RUN_QEMU)("faults during the migration of a QEMU domain", (
       const asked = stage.alpha.call("migrate", { domain: stage.name, to: "beta" });
       await expect(asked).rejects.toMatchObject({
         code: "MIGRATION_REFUSED",
-        message: expect.stringMatching(/beta needs \d+ bytes and has \d+ free/),
+        message: expect.stringMatching(/beta needs \S+B in \/\S+, and has \S+B to spare/),
       });
       await stage.works(stage.alpha);
     });

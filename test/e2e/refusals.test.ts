@@ -271,10 +271,10 @@ describe.skipIf(!canMount)("when the destination's disk is full", () => {
   test("a migration to a full disk is refused, and the error says how much space is needed and how much is free", async () => {
     leave(FILL_BYTES / 2);
     const error = await refusedBy("DESTINATION_FULL", ["migrate", "big", "beta"]);
-    expect(error.message).toMatch(/needs \d+ bytes and has \d+ free/);
+    expect(error.message).toMatch(/needs \S+B in \/\S+, and has \S+B to spare/);
     const [row] = await alpha.call("plan", { domain: "big" });
     expect(row).toMatchObject({ hostName: "beta", reachable: true, vbds: [] });
-    expect(row!.refusal).toMatch(/needs \d+ bytes and has \d+ free/);
+    expect(row!.refusal).toMatch(/needs \S+B in \/\S+, and has \S+B to spare/);
     await expectUnharmed(alpha, "big");
   });
 

@@ -55,7 +55,15 @@ export async function purge(
   if (record.owner === self && (isOffState(record.state) || isIncomplete)) await deps.failover.end(id);
   const aside = isIncomplete ? await deps.data().recovery.abandonPostCopy(id) : [];
   const left = await deps.data().domains.purge(id);
-  return { domain: id, name, left: [...new Set([...(await presentAmong(aside)), ...left])], replicas };
+  const owner =
+    record.owner === self || record.state === "gone" ? undefined : deps.placements.view(id)?.claim;
+  return {
+    domain: id,
+    name,
+    left: [...new Set([...(await presentAmong(aside)), ...left])],
+    replicas,
+    ...(owner !== undefined && owner.host !== self && { ownerName: owner.hostName }),
+  };
 }
 
 /** Whether the VM's missing blocks can never arrive, because its source and this host are no longer in one cluster. */
@@ -109,7 +117,7 @@ export async function release(deps: PurgeDeps, id: string): Promise<Released> {
   const record = await deps.metadata.domains.get(id);
   if (record === undefined) throw new NodeError("DOMAIN_UNKNOWN", { query: id });
   if (deps.failover.look(id) !== undefined) {
-    const remedy = `${toType`sojourn protect ${record.name} --no-failover`} turns failover off; then release the VM`;
+    const remedy = `${toType`sojourn end failover ${record.name}`} turns failover off; then release the VM`;
     throw new NodeError("DOMAIN_GUARDED", {
       domain: record.name,
       reason: "another host would start a second copy of it after the release",
@@ -135,7 +143,10 @@ async function refuseStray({ recovery }: PurgeDeps, { id, name: domain }: Domain
 /** Returns the names of the other hosts that have a copy of the VM. */
 async function replicasOf(deps: PurgeDeps, record: DomainRecord): Promise<string[]> {
   const copies = await knownCopies(deps, record.id);
-  return copies.filter(({ host }) => host !== record.owner).map(({ host }) => deps.peers.nameOf(host));
+  const owner = record.owner === deps.self ? deps.self : deps.placements.view(record.id)?.claim.host;
+  return copies
+    .filter(({ host }) => host !== (owner ?? record.owner))
+    .map(({ host }) => deps.peers.nameOf(host));
 }
 
 /** Returns a reason why this host may have the VM's only complete copy; undefined if another host certainly has one. */

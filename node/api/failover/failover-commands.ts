@@ -45,7 +45,7 @@ export async function refuseLeaseless(
   const { requires } = deps.labels.ofDomain(id, deps.self);
   // A lacked label keeps a host from taking over. The migration has its own rule for labels, which lets a VM go home.
   if (obstacle === undefined || obstacle === labelObstacle(deps.labels.ofHost(host).labels, requires)) return;
-  const other = `${toType`sojourn protect ${record.name} --no-failover`} turns failover off, so that it can move there`;
+  const other = `${toType`sojourn end failover ${record.name}`} turns failover off, so that it can move there`;
   throw new NodeError("HOST_UNFIT", { host: hostName, reasons: [obstacle, other] });
 }
 

@@ -121,13 +121,8 @@ async function drainFor(
 ): Promise<Begun> {
   const members = (await call("members", {})).filter(({ state }) => state !== "revoked");
   const drained = host === undefined ? members.find(({ self }) => self)! : memberCalled(members, host);
-  // With `nearest`, each VM goes to the host that already has most of its data. Only the VM's present host knows which
-  // host that is, so refuse `nearest` if another host is to be emptied.
-  if (nearest && (to !== undefined || !drained.self))
-    throw new HttpError(
-      "HTTP_REQUEST",
-      "`nearest` works only for the host that gets the request, and cannot be combined with `to`",
-    );
+  if (nearest && to !== undefined)
+    throw new HttpError("HTTP_REQUEST", "`nearest` cannot be combined with `to`");
   if (to !== undefined && memberCalled(members, to).host === drained.host)
     throw new HttpError(
       "HTTP_REQUEST",

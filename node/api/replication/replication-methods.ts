@@ -39,7 +39,7 @@ export function replicationHandlers(deps: ApiDeps): Pick<ApiHandlers, "protect" 
       const note =
         one === undefined
           ? `the automatic failover of ${name} has ended too`
-          : `${name} still has automatic failover: it is suspended if its host is cut off, but no host can take over; ${toType`sojourn protect ${name} --no-failover`} ends that`;
+          : `${name} still has automatic failover: it is suspended if its host is cut off, but no host can take over; ${toType`sojourn end failover ${name}`} ends that`;
       return { domain, name, protection, notes: [note] };
     },
     points: ({ domain }) => points(deps, domain),

@@ -131,7 +131,7 @@ function endedTrials(
   const other = (protection[0] ?? replicas[0])?.hostName ?? "HOST";
   const again = toType`sojourn try ${name} --on ${other} --expect=${expect} --every ${everySeconds}s --for ${forSeconds}s`;
   const says = `Scheduled test boots of ${name} have stopped: the VM has moved to ${host}, the host that ran them`;
-  const remedy = `${again} schedules them for another replica; ${toType`sojourn try ${name} --off`} on ${host} clears this notice`;
+  const remedy = `${again} schedules them for another replica; ${toType`sojourn end test-boots ${name}`} on ${host} clears this notice`;
   return [{ code: "COPY_NOT_TRIED", isUrgent: false, domain: name, host, says, remedy }];
 }
 

@@ -101,7 +101,7 @@ export function refuseNeededHook(named: string, root: string): void {
     throw refusal(
       leased,
       "libvirt's hook keeps VMs with failover from starting without their lease",
-      "`sojourn protect VM --no-failover` ends a VM's failover",
+      "`sojourn end failover VM` ends a VM's failover",
     );
 }
 

@@ -240,6 +240,7 @@ export const Purged = z.strictObject({
   name: z.string(),
   left: z.array(z.string()).readonly().describe("files and devices that Sojourn did not create"),
   replicas: z.array(z.string()).readonly().describe("hosts with a replica"),
+  ownerName: z.string().describe("only if a copy was removed: the host that has the VM").exactOptional(),
 });
 export type Purged = z.infer<typeof Purged>;
 

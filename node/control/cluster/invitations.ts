@@ -31,7 +31,7 @@ export function openInvitations(invitations: readonly Invitation[], nowMs: numbe
 /** Adds an invitation to the open ones. Throws USAGE when there are too many. */
 export function withInvitation(open: readonly Invitation[], added: Invitation): readonly Invitation[] {
   if (open.length < INVITATIONS_MAX) return [...open, added];
-  const reason = `${INVITATIONS_MAX} invitations are open already: ${toType`sojourn invite --withdraw ${ALL_INVITATIONS}`} ends them`;
+  const reason = `${INVITATIONS_MAX} invitations are open already: ${toType`sojourn end invitation ${ALL_INVITATIONS}`} ends them`;
   throw new NodeError("USAGE", { reason });
 }
 

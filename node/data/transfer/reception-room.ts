@@ -200,14 +200,14 @@ export class ReceptionRoom {
   }
 
   async #refuseSpace(neededBytes: number, others: readonly Arrival[], folder?: string): Promise<void> {
-    const { hostName: host, makeRoom } = this.#deps;
+    const { hostName: host, paths, makeRoom } = this.#deps;
     if (spareOf(this.#space(others, folder)) >= neededBytes) return;
     await renewStats(others.flatMap(({ files }) => files));
     if (spareOf(this.#space(others, folder)) >= neededBytes) return;
     await makeRoom?.();
     const space = this.#space(others, folder);
     if (spareOf(space) >= neededBytes) return;
-    throw new NodeError("DESTINATION_FULL", { host, neededBytes, ...space });
+    throw new NodeError("DESTINATION_FULL", { host, neededBytes, folder: folder ?? paths.vbds, ...space });
   }
 
   #space(others: readonly Arrival[], folder?: string): Space {

@@ -5,6 +5,7 @@
 
 import { join } from "node:path";
 import { setTimeout as pause } from "node:timers/promises";
+import { toType } from "../../../protocol/command-text.ts";
 import type { HostDifference } from "../../ipc/data-side.ts";
 import type { Log } from "../../system/log.ts";
 import { DomainFolder, type ProcessFile } from "../domain-folder.ts";
@@ -66,6 +67,7 @@ import type { Libvirt } from "./libvirt.ts";
 import { LibvirtMachines, refuseUnsavable } from "./machines.ts";
 import { hasMemoryLimit, LibvirtOutgoingMemory } from "./outgoing-memory.ts";
 import { refreshPools } from "./pools.ts";
+import { consoleLogOf } from "./port-logs.ts";
 import { LibvirtRestingDomains } from "./resting-domains.ts";
 import { settingsUnlessSelinux } from "./selinux-policy.ts";
 import type { LibvirtSockets } from "./sockets.ts";
@@ -354,6 +356,12 @@ export class LibvirtHypervisor implements Hypervisor, Adoption, Compatibility, M
   }
 
   /** Returns the path for an arriving disk. It names Sojourn and the VM, because users see it in libvirt's pools. */
+  howToChange({ name, config }: Pick<DomainSpec, "name" | "config">): string {
+    const { uuid, xml } = parseLibvirtConfig(config);
+    const edit = toType`virsh edit ${xml === "" ? uuid : textAt(parseXml(xml), "name")}`;
+    return `libvirt defines ${name}. Use ${edit}; Sojourn follows the change`;
+  }
+
   arrivingFile(domain: string, vbd: string): string {
     return join(this.#deps.host.imageFolder, `sojourn-${domain}-${vbd}.img`);
   }
@@ -600,10 +608,14 @@ export class LibvirtHypervisor implements Hypervisor, Adoption, Compatibility, M
   async inspect(id: string): Promise<Record<string, unknown>> {
     const spec = (await this.#folder(id).domain())?.spec;
     const uuid = await this.#uuidOf(id);
+    // Ignore the error: the status says that libvirt does not answer.
+    const xml = uuid && (await this.#deps.libvirt.xml(uuid).catch(() => undefined));
+    const consoleLogPath = xml && consoleLogOf(parseXml(xml));
     return {
       name: spec?.name,
       memoryBytes: spec?.memoryBytes,
       libvirtUuid: uuid,
+      ...(consoleLogPath && { consoleLogPath }),
       ...(await this.status(id)),
     };
   }

@@ -16,6 +16,15 @@ export function hasPortLogs(domain: XmlTree): boolean {
   );
 }
 
+/** Returns the file to which libvirt writes the output of the VM's console, if there is one. */
+export function consoleLogOf(domain: XmlTree): string | undefined {
+  const ports = ["serial", "console"].flatMap((kind) => elementsAt(domain, "devices", kind));
+  const files = ports.map((port) =>
+    port.attributes.type === "file" ? attributeAt(port, "path", "source") : attributeAt(port, "file", "log"),
+  );
+  return files.find(Boolean);
+}
+
 /** Gives each log without a path a file in libvirt's log folder. It is named by UUID, so no other VM shares it. */
 export function withPortLogs(domain: XmlTree): XmlTree {
   return PORTS.reduce((tree, kind) => {

@@ -134,10 +134,9 @@ describe("in the tables for people", () => {
         generation       3
         hypervisor       wasm
         memory           64MiB
-        disk root        4GiB, 100MiB allocated, nbd, /srv/root.img
+        disk root        4GiB, 100MiB allocated, /srv/root.img
           to read it     nbd+unix:///root-3-9f-read?socket=/run/nbd.sock
-        disk data        512MiB, qmp, native, /dev/vg/data
-          to read it     no NBD export: there is one only while the VM migrates
+        disk data        512MiB, /dev/vg/data
         replicas behind  beta 1MiB
         last migration   from alpha, bitmaps, downtime 38 ms
         guest requests   12

@@ -87,6 +87,12 @@ test("`logs` prints the last lines of a guest's console, or names the daemon's o
   const folder = join(daemon.folder, "run", detail.id);
   await mkdir(folder, { recursive: true });
   await writeFile(join(folder, "console.log"), "one\ntwo\nthree\n");
+  const before = detail;
+  detail = { ...before, hypervisor: "libvirt", guest: {} };
+  expect((await runSojourn(["logs", "web"], daemon)).stderr).toContain("into its <serial>");
+  detail = { ...detail, guest: { consoleLogPath: join(folder, "console.log") } };
+  expect((await runSojourn(["logs", "web", "-n", "1"], daemon)).stdout).toBe("three\n");
+  detail = before;
   expect((await runSojourn(["logs", "web"], daemon)).stdout).toBe("one\ntwo\nthree\n");
   expect((await runSojourn(["logs", "web", "-n", "2"], daemon)).stdout).toBe("two\nthree\n");
 });

@@ -225,7 +225,7 @@ describe("with `sojourn drain`", () => {
     const full = new NodeError("DESTINATION_FULL", { host: "beta", neededBytes: 2, freeBytes: 1 });
     refusals.set("migrate to beta id-of-mail", full);
     const { code, stdout } = await runSojourn(["drain", "--to", "beta"], daemon);
-    expect(stdout).toBe("moved   web\nstopped mail: beta needs 2 bytes and has 1 free\n");
+    expect(stdout).toBe("moved   web\nstopped mail: beta needs 2B, and has 1B to spare\n");
     expect(code).toBe(0);
     expect(noted()).toEqual(["mail"]);
   });

@@ -71,6 +71,14 @@ test("a message or a page that makes a domain of an image names the hypervisor, 
   expect(ofImages.filter(({ options }) => !options.includes("--hypervisor"))).toEqual([]);
 });
 
+test("messages and pages spell an ending as `sojourn end`", () => {
+  const endings = ["--off", "--no-failover", "--withdraw", "--end"];
+  const other = advice.filter(
+    ({ where, options }) => /^(?:node|docs)\//.test(where) && options.some((each) => endings.includes(each)),
+  );
+  expect(other).toEqual([]);
+});
+
 test("every command that a message or a page names exists", () => {
   expect(advice.length).toBeGreaterThan(30);
   const wrong = advice.filter(({ command }) => !commands.has(command));

@@ -59,7 +59,8 @@ export async function changeDomain(
     await domains.store({ domain: record });
     return { record, notes };
   }
-  if (hypervisor.manager !== undefined || (!isOn && isTheirs(hypervisor, known)))
+  if (hypervisor.manager !== undefined) throw usage(hypervisor.manager.howToChange(known));
+  if (!isOn && isTheirs(hypervisor, known))
     throw usage(`another program starts ${known.name}, and defines its hardware: change it there`);
   if (isOn) {
     const now = isOff(state) ? "running" : state;

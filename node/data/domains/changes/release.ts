@@ -108,7 +108,7 @@ async function releaseTheirs({ domains }: ReleaseDeps, record: DomainRecord): Pr
   const isRunning = !isOff(state);
   if (isRunning && (await mayUseExports(domains, record))) {
     const reason = "its disks are still connected to Sojourn";
-    const remedy = `${toType`sojourn logs ${name}`} says why; try again`;
+    const remedy = "`journalctl -u sojourn` says why; try again";
     throw new NodeError("RELEASE_REFUSED", { domain: name, reason, remedy });
   }
   await domains.vbds.close(id);

@@ -217,7 +217,7 @@ describe("when a drain is requested over HTTP", () => {
     expect((await http.ask(headers.location!)).json).toMatchObject({
       domains: [
         { name: "web", outcome: "moved", to: "beta" },
-        { name: "db", outcome: "stopped", reason: "beta needs 2 bytes and has 1 free" },
+        { name: "db", outcome: "stopped", reason: "beta needs 2B, and has 1B to spare" },
         { name: "mail", outcome: "stopped" },
       ],
     });
@@ -296,10 +296,7 @@ describe("when a drain is requested over HTTP", () => {
       ],
     });
     expect((await http.ask("/api/v1/drains")).json).toMatchObject({ items: [json] });
-    for (const request of [
-      { nearest: true, to: "beta" },
-      { nearest: true, host: "beta" },
-    ])
+    for (const request of [{ nearest: true, to: "beta" }])
       expect(await http.ask("/api/v1/drains", post(request))).toMatchObject({ status: 400 });
   });
 });

@@ -163,7 +163,7 @@ test.each([
     "a VM has failover",
     `/srv/own/leases/${UUID}`,
     JSON.stringify({ hypervisor: "libvirt", uuid: UUID }),
-    "`sojourn protect VM --no-failover`",
+    "`sojourn end failover VM`",
   ],
   [
     "its folder is not mounted",

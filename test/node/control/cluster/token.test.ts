@@ -46,7 +46,7 @@ test.each([
   [
     "the lines that `invite` prints",
     (text: string) =>
-      `valid for 1 host until 2026-12-22T14:05:01.230Z; keep it secret. On the new host: \`sojourn join\`\n${text}\n\`sojourn invite --withdraw 0123456789abcdef\` ends it before that\n`,
+      `valid for 1 host until 2026-12-22T14:05:01.230Z; keep it secret. On the new host: \`sojourn join\`\n${text}\n\`sojourn end invitation 0123456789abcdef\` ends it before that\n`,
   ],
   ["marks of a chat", (text: string) => `**\`${text}\`**`],
   [

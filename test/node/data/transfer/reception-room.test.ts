@@ -116,7 +116,7 @@ test("the memory for an arriving domain is checked before anything is copied, an
   const refused = room.refuse(need(0, 600), withMemory(1000));
   await expect(refused).rejects.toMatchObject({ code: "DESTINATION_MEMORY" });
   await expect(refused).rejects.toThrow(
-    /needs 600 bytes of memory, and beta has 1000 free, of which it keeps 600/,
+    /needs 600B of memory, and beta has 400B to spare, of 1000B that are free/,
   );
   await room.beginMemory("first", withMemory(1000));
   room.promise("second", need(0, 600));

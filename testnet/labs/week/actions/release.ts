@@ -38,7 +38,7 @@ const release: Action = {
 async function endFailover(operator: Operator, step: Step): Promise<void> {
   const { code, text } = await operator.type(step);
   if (code === 0) throw new Fault("runs-twice", `a VM with failover was released: ${text}`);
-  const remedy = operator.remedies.find(({ words }) => words.includes("--no-failover"));
+  const remedy = operator.remedies.find(({ words }) => words.includes("end") && words.includes("failover"));
   if (remedy === undefined) throw new Fault("refused", `release names no way to end failover: ${text}`);
   await operator.type(remedy);
   operator.model.vm.hasFailover = false;
