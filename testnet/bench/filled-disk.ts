@@ -1,17 +1,19 @@
 /**
- * The disk of `bench -- migrate`: the guest's file system, and behind it data that does not compress. The guest never
- * touches that data. It is the same on every disk, so a copy can be compared without its original.
+ * The disk of `bench -- migrate`: the guest's file system, and behind it data that the guest never writes.
+ * That data is the same on every disk, so a copy can be compared without its original.
  */
 
 import { createCipheriv } from "node:crypto";
+import { createReadStream } from "node:fs";
 import { truncate } from "node:fs/promises";
 import { FileBlockStore } from "../../storage/blocks/file-block-store.ts";
 import { makeFileSystem } from "../hosts/qemu/guest-disk.ts";
 
-/** `fill`: how many bytes at the disk's end have data. */
-export type Filling = { diskSize: number; fill: number };
+/** `fill`: how many bytes at the disk's end have data. They are those of the file `content`, or else do not compress. */
+export type Filling = { diskSize: number; fill: number; content?: string | undefined };
 
 const PIECE_BYTES = 1 << 20;
+const ZEROES = Buffer.alloc(PIECE_BYTES);
 const FLUSH_BYTES = 256 << 20;
 
 /** Makes the disk. Its data is durable afterwards, and not in the page cache. */
@@ -21,8 +23,8 @@ export async function makeFilledDisk(path: string, filling: Filling): Promise<vo
   await truncate(path, diskSize);
   const store = FileBlockStore.open(path, { sizeBytes: diskSize });
   try {
-    for (const { offset, data } of piecesOf(filling)) {
-      await store.write(offset, data);
+    for await (const { offset, data } of piecesOf(filling)) {
+      if (!data.equals(ZEROES)) await store.write(offset, data);
       const end = offset + data.length;
       if (end < diskSize && end % FLUSH_BYTES >= PIECE_BYTES) continue;
       await store.flush();
@@ -38,7 +40,7 @@ export async function hasFill(path: string, filling: Filling): Promise<boolean> 
   const store = FileBlockStore.open(path, { sizeBytes: filling.diskSize, readOnly: true });
   const buffer = Buffer.alloc(PIECE_BYTES);
   try {
-    for (const { offset, data } of piecesOf(filling)) {
+    for await (const { offset, data } of piecesOf(filling)) {
       const found = buffer.subarray(0, data.length);
       await store.read(offset, found, "bulk");
       if (!found.equals(data)) return false;
@@ -49,9 +51,21 @@ export async function hasFill(path: string, filling: Filling): Promise<boolean> 
   }
 }
 
-function* piecesOf({ diskSize, fill }: Filling): Generator<{ offset: number; data: Buffer }> {
+async function* piecesOf({
+  diskSize,
+  fill,
+  content,
+}: Filling): AsyncGenerator<{ offset: number; data: Buffer }> {
+  let offset = diskSize - fill;
+  const pieces =
+    content === undefined ? randomPieces(fill) : createReadStream(content, { highWaterMark: PIECE_BYTES });
+  for await (const data of pieces) {
+    yield { offset, data };
+    offset += data.length;
+  }
+}
+
+function* randomPieces(sizeBytes: number): Generator<Buffer> {
   const cipher = createCipheriv("aes-128-ctr", Buffer.alloc(16), Buffer.alloc(16));
-  const zeroes = Buffer.alloc(PIECE_BYTES);
-  for (let offset = diskSize - fill; offset < diskSize; offset += PIECE_BYTES)
-    yield { offset, data: cipher.update(zeroes.subarray(0, diskSize - offset)) };
+  for (let left = sizeBytes; left > 0; left -= PIECE_BYTES) yield cipher.update(ZEROES.subarray(0, left));
 }

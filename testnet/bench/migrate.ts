@@ -1,7 +1,7 @@
 /**
  * `npm run bench -- migrate`: moves a Linux with its disks there and back, in three ways on one machine: with Sojourn;
  * with QEMU alone (`blockdev-mirror` to NBD and `migrate`, both over TLS); and with rsync, which copies the image but
- * moves no guest. Each way uses the same guest with the same disks, one after the other. QEMU can also use `multifd`.
+ * moves no guest. Each way uses the same guest with the same disks, one after the other. QEMU has several settings.
  */
 
 import { execFile } from "node:child_process";
@@ -12,10 +12,7 @@ import { join } from "node:path";
 import { promisify } from "node:util";
 import { Command, Option } from "commander";
 import { integer, size } from "../../node/cli/arguments.ts";
-import { formatDuration } from "../../node/cli/format.ts";
-import { type Column, formatTable } from "../../node/cli/output.ts";
 import { hostPaths } from "../../node/config/host-paths.ts";
-import { formatSize } from "../../node/system/sizes.ts";
 import { BLOCK_SIZE_BYTES } from "../../protocol/units.ts";
 import { FileBlockStore } from "../../storage/blocks/file-block-store.ts";
 import type { Cluster, ClusterHost } from "../harness/cluster.ts";
@@ -26,22 +23,42 @@ import { BeatListener } from "../hosts/qemu/beat-listener.ts";
 import { GuestConsole } from "../hosts/qemu/guest-console.ts";
 import { guestConfig } from "../hosts/qemu/guest-journey.ts";
 import { migrateWhole } from "../hosts/qemu/mirror-migration.ts";
-import { DOWNTIME_LIMIT_MS, PlainGuest } from "../hosts/qemu/plain-guest.ts";
+import {
+  DOWNTIME_LIMIT_MS,
+  type MemoryMethod,
+  PlainGuest,
+  type PlainVbd,
+} from "../hosts/qemu/plain-guest.ts";
 import { guestParts, startQemuCluster } from "../hosts/qemu/qemu-cluster.ts";
 import { pauseOf } from "../hosts/qemu/stages.ts";
 import { CIPHER, tlsArguments } from "../hosts/qemu/tls-keys.ts";
 import { peakBytesOf } from "../labs/cluster/resources.ts";
 import { hasFill, makeFilledDisk } from "./filled-disk.ts";
+import { type ByHost, mediansOf, type Row, report } from "./migrate-report.ts";
 import { ProcessMeter } from "./process-meter.ts";
-import { formatSettings, type Settings } from "./settings.ts";
+import { makeContent } from "./wan/contents.ts";
+import { FarLink } from "./wan/far-link.ts";
 
-const WAYS = ["sojourn", "qemu", "multifd", "rsync"] as const;
+/** `isDirect`: QEMU bypasses the host's page cache. */
+type Peer = { title: string; isDirect: boolean; method: MemoryMethod };
 
-const QEMU_SETTINGS = `${CIPHER}, cache=writeback, no rate limit, downtime limit ${DOWNTIME_LIMIT_MS} ms`;
-const SETTINGS: Record<(typeof WAYS)[number], string> = {
+const PEERS = {
+  qemu: { title: "QEMU", isDirect: false, method: "plain" },
+  direct: { title: "QEMU with cache=none", isDirect: true, method: "plain" },
+  multifd: { title: "multifd", isDirect: true, method: "multifd" },
+  zstd: { title: "multifd with zstd", isDirect: true, method: "zstd" },
+} as const satisfies Record<string, Peer>;
+
+const WAYS = ["sojourn", "qemu", "direct", "multifd", "zstd", "rsync"] as const;
+type Way = (typeof WAYS)[number];
+
+const QEMU_SETTINGS = `${CIPHER}, no rate limit, downtime limit ${DOWNTIME_LIMIT_MS} ms, one connection for each disk`;
+const SETTINGS: Record<Way, string> = {
   sojourn: `its defaults: ${CIPHER}, cache=writeback`,
-  qemu: `${QEMU_SETTINGS}, one connection for each disk and one for the memory`,
-  multifd: `${QEMU_SETTINGS}, one connection for each disk and two channels for the memory`,
+  qemu: `${QEMU_SETTINGS} and one for the memory, cache=writeback`,
+  direct: `${QEMU_SETTINGS} and one for the memory, cache=none`,
+  multifd: `${QEMU_SETTINGS} and two channels for the memory, cache=none`,
+  zstd: `${QEMU_SETTINGS} and two channels with zstd 1 for the memory, cache=none`,
   rsync: "not encrypted, through pipes, in place; it compares blocks only on the way back",
 };
 
@@ -52,37 +69,14 @@ type Options = {
   memoryInUse: number;
   memoryAlone?: boolean;
   blocksPerSecond: number;
-  way: (typeof WAYS)[number][];
+  way: Way[];
+  rounds: number;
+  system?: boolean;
+  /** With `system`: the image with system files that is the disk's data. */
+  content?: string;
   warm?: boolean;
   json?: boolean;
 };
-
-type Row = {
-  way: string;
-  totalMs: number;
-  diskBytes: number;
-  /**
-   * How many bytes of the disks had to be sent: those that the other host lacked, and those that the guest wrote
-   * again after they had been sent.
-   */
-  lackedBytes?: number;
-  memoryBytes: number | undefined;
-  pauseMs: number | undefined;
-  /** The guest's work per second during the migration, as a fraction of its work before. */
-  guestSpeed: number | undefined;
-  cpuSeconds: number;
-  /** Second counts: the time by this process's clock, and the CPU time of the whole machine. */
-  clockMs?: number;
-  machineSeconds?: number;
-  /** The most memory that a data process of the two daemons has had since its start. */
-  daemonBytes?: number;
-  /** The CPU time of each host's busiest thread, in a daemon or in QEMU. */
-  busiestSeconds?: ByHost;
-  /** The same among the processes' main threads, whose work further lanes do not share. */
-  mainSeconds?: ByHost;
-};
-
-type ByHost = { source: number; destination: number };
 
 type Figures = Omit<Row, "way" | "guestSpeed" | "cpuSeconds">;
 
@@ -97,6 +91,11 @@ type Watched = {
 
 const LARGE = { diskSize: 10 * 2 ** 30, fill: 8 * 2 ** 30, memoryInUse: 2 * 2 ** 30 };
 
+const MIB = 2 ** 20;
+const HOSTS = ["A", "B"] as const;
+const SYSTEM_LINK = { bitsPerSecond: 1e9, roundTripMs: 20 };
+/** With `--system`, the guest's page cache holds this part of the disk's data. */
+const CACHED_SHARE = 0.5;
 const SECOND_BYTES = 64 << 20;
 const WORK = { pagesPerSecond: 1000, filesPerSecond: 5 };
 const MEMORY_IN_USE_BYTES = 24 << 20;
@@ -115,23 +114,26 @@ export async function runMigrate(argv: readonly string[]): Promise<boolean> {
   const options = parse(argv);
   const status = new StatusLine(process.stderr);
   const deps = await guestParts((what) => status.update(what));
-  const cluster = await startQemuCluster(["A", "B"], deps, { acceleration: "tcg" });
+  const link = options.system ? new FarLink(HOSTS, SYSTEM_LINK) : undefined;
+  link?.start();
+  const cluster = await startQemuCluster(HOSTS, deps, { acceleration: "tcg", place: link?.place.bind(link) });
   const netPath = join(cluster.folder, "net");
   const beats = await BeatListener.listen(netPath);
-  const bench = new Bench({ cluster, options, netPath, status });
+  const bench = new Bench({ cluster, options, netPath, status, link });
   try {
-    const { executable } = deps.packages;
-    const rows: Row[] = [];
-    if (options.way.includes("sojourn")) {
-      rows.push(...(await bench.ours("sojourn")));
-      if (options.warm) rows.push(...(await bench.ours("sojourn, warm")));
+    if (options.system) {
+      status.update("collecting system files");
+      options.content = join(cluster.folder, "system.img");
+      await makeContent("image", options.content, options.fill);
     }
-    if (options.way.includes("qemu")) rows.push(...(await bench.qemusOwn(executable, "QEMU")));
-    if (options.way.includes("multifd")) rows.push(...(await bench.qemusOwn(executable, "multifd")));
-    if (options.way.includes("rsync") && !options.memoryAlone) rows.push(...(await bench.rsync()));
+    const runs: Row[] = [];
+    for (let round = 0; round < options.rounds; round++)
+      for (const way of options.way) runs.push(...(await bench.run(way, deps.packages.executable)));
+    const rows = mediansOf(runs);
     status.end();
     const settings = Object.fromEntries(options.way.map((way) => [way, SETTINGS[way]]));
-    if (options.json) process.stdout.write(`${JSON.stringify({ rows, settings, errors: bench.errors })}\n`);
+    if (options.json)
+      process.stdout.write(`${JSON.stringify({ rows, runs, settings, errors: bench.errors })}\n`);
     else process.stdout.write(report(rows, settings, bench.errors));
     return bench.errors.length === 0;
   } finally {
@@ -139,6 +141,7 @@ export async function runMigrate(argv: readonly string[]): Promise<boolean> {
     await bench.end();
     await beats.stop();
     await cluster.stop();
+    link?.stop();
   }
 }
 
@@ -148,6 +151,7 @@ class Bench {
   readonly #options: Options;
   readonly #netPath: string;
   readonly #status: StatusLine;
+  readonly #link: FarLink | undefined;
   #guest: PlainGuest | undefined;
   #domains = 0;
 
@@ -156,16 +160,29 @@ class Bench {
     options,
     netPath,
     status,
+    link,
   }: {
     cluster: Cluster;
     options: Options;
     netPath: string;
     status: StatusLine;
+    link: FarLink | undefined;
   }) {
+    this.#link = link;
     this.#cluster = cluster;
     this.#options = options;
     this.#netPath = netPath;
     this.#status = status;
+  }
+
+  async run(way: Way, executable: string): Promise<Row[]> {
+    if (way === "rsync") return this.#options.memoryAlone || this.#link ? [] : this.#rsync();
+    if (way === "sojourn") {
+      const rows = await this.#ours("sojourn");
+      return this.#options.warm ? [...rows, ...(await this.#ours("sojourn, warm"))] : rows;
+    }
+    const work = (): Promise<Row[]> => this.#qemusOwn(executable, way);
+    return this.#link?.withTunedBuffers(work) ?? work();
   }
 
   async #makeDisk(path: string): Promise<string> {
@@ -174,7 +191,7 @@ class Bench {
     return path;
   }
 
-  async ours(whose: string): Promise<Row[]> {
+  async #ours(whose: string): Promise<Row[]> {
     const name = `linux-${++this.#domains}`;
     const path = await this.#makeDisk(join(this.#cluster.folder, `${name}.img`));
     const [a, b] = [this.#cluster.host("A"), this.#cluster.host("B")];
@@ -217,12 +234,13 @@ class Bench {
     return rows;
   }
 
-  async qemusOwn(executable: string, whose: "QEMU" | "multifd"): Promise<Row[]> {
-    const isMultifd = whose === "multifd";
-    const folder = join(this.#cluster.folder, whose);
+  async #qemusOwn(executable: string, peer: keyof typeof PEERS): Promise<Row[]> {
+    const { title: whose, isDirect, method } = PEERS[peer];
+    const folder = join(this.#cluster.folder, peer);
     await mkdir(folder);
-    const files = (place: string): { name: string; path: string }[] =>
-      ["root", "second"].map((name) => ({ name, path: join(folder, `${name}-${place}.img`) }));
+    const files = (place: string): PlainVbd[] =>
+      ["root", "second"].map((name) => ({ name, path: join(folder, `${name}-${place}.img`), isDirect }));
+    const link = this.#link;
     await this.#makeDisk(files("here")[0]!.path);
     await FileBlockStore.create(files("here")[1]!.path, { sizeBytes: SECOND_BYTES }).close();
     this.#status.update("the guest boots on QEMU alone");
@@ -234,6 +252,7 @@ class Bench {
       kernelFolder: join(this.#cluster.host("A").dataDir, "kernels"),
       config: this.#config(),
       vbds: files("here"),
+      places: link && HOSTS.map((name) => link.place(name)),
       arguments: await tlsArguments(join(folder, "keys")),
     });
     this.#guest = guest;
@@ -247,11 +266,11 @@ class Bench {
       await FileBlockStore.create(there[1]!.path, { sizeBytes: SECOND_BYTES }).close();
       const before = guest.current.serialPath;
       const work = async (): Promise<Figures> => {
-        if (!this.#options.memoryAlone) return migrateWhole(guest, there, { isMultifd });
+        if (!this.#options.memoryAlone) return migrateWhole(guest, there, method);
         const { bytes, ...times } = await guest.migrateMemory({
           isEncrypted: true,
           isOverTcp: true,
-          isMultifd,
+          method,
         });
         return { ...times, diskBytes: 0, memoryBytes: bytes };
       };
@@ -269,7 +288,7 @@ class Bench {
    * Measures how long rsync takes to copy the disk of a stopped guest: first to the other host, then back with
    * changed blocks. Returns no rows if rsync is not installed.
    */
-  async rsync(): Promise<Row[]> {
+  async #rsync(): Promise<Row[]> {
     const image = await this.#makeDisk(join(this.#cluster.folder, "root.img"));
     const there = join(this.#cluster.folder, "rsync.img");
     const rows: Row[] = [];
@@ -354,9 +373,15 @@ class Bench {
   }
 
   #config(): Record<string, unknown> {
-    const { blocksPerSecond, memoryInUse } = this.#options;
-    return guestConfig({ ...WORK, blocksPerSecond, hotMemory: memoryInUse }, this.#netPath);
+    const { blocksPerSecond, memoryInUse, diskSize, fill } = this.#options;
+    const config = guestConfig({ ...WORK, blocksPerSecond, hotMemory: memoryInUse }, this.#netPath);
+    const cached = `cached_from_mib=${Math.ceil((diskSize - fill) / MIB)} cached_mib=${cachedBytesOf(this.#options) / MIB}`;
+    return this.#options.system ? { ...config, append: `${config.append} ${cached}` } : config;
   }
+}
+
+function cachedBytesOf({ system, fill }: Pick<Options, "system" | "fill">): number {
+  return system ? Math.floor((fill * CACHED_SHARE) / MIB) * MIB : 0;
 }
 
 function dataPeakOf(host: ClusterHost): number {
@@ -424,104 +449,6 @@ function speedOf(from: Work, to: Work): number {
   return (to.done - from.done) / (to.atMs - from.atMs);
 }
 
-const NOTHING = "-";
-
-/** Compares each of Sojourn's migrations with the same one of QEMU, from the same run. */
-function ratios(rows: readonly Row[]): string[] {
-  const hopOf = ({ way }: Row): string | undefined => way.split(", ").at(-1);
-  const ours = rows.filter(({ way }) => way.startsWith("sojourn"));
-  const peers = rows.filter(({ way }) => way.includes("over TLS"));
-  return peers.flatMap((peer) =>
-    ours
-      .filter((row) => hopOf(row) === hopOf(peer))
-      .map((row) => {
-        const [time, cpu] = [row.totalMs / peer.totalMs, row.cpuSeconds / peer.cpuSeconds];
-        return `${row.way} / ${peer.way}: time ${time.toFixed(2)}, CPU ${cpu.toFixed(2)}\n`;
-      }),
-  );
-}
-
-function gigabytesOf({ diskBytes, memoryBytes = 0 }: Row): number {
-  return (diskBytes + memoryBytes) / 1e9;
-}
-
-function perGigabyte(row: Row, seconds: ByHost | undefined): string {
-  if (seconds === undefined) return NOTHING;
-  return [seconds.source, seconds.destination].map((each) => (each / gigabytesOf(row)).toFixed(2)).join(", ");
-}
-
-const COLUMNS: readonly Column<Row>[] = [
-  { title: "WAY", cell: ({ way }) => way },
-  { title: "TOTAL", align: "right", cell: ({ totalMs }) => formatDuration(totalMs) },
-  { title: "DISK SENT", align: "right", cell: ({ diskBytes }) => formatSize(diskBytes) },
-  {
-    title: "OF WHAT IT LACKED",
-    align: "right",
-    cell: ({ diskBytes, lackedBytes }) =>
-      lackedBytes === undefined ? NOTHING : `${(diskBytes / lackedBytes).toFixed(3)} x`,
-  },
-  {
-    title: "MEMORY SENT",
-    align: "right",
-    cell: ({ memoryBytes }) => (memoryBytes === undefined ? NOTHING : formatSize(memoryBytes)),
-  },
-  {
-    title: "PAUSE",
-    align: "right",
-    cell: ({ pauseMs }) => (pauseMs === undefined ? NOTHING : `${pauseMs.toFixed(0)} ms`),
-  },
-  {
-    title: "GUEST'S SPEED",
-    align: "right",
-    cell: ({ guestSpeed }) => (guestSpeed === undefined ? NOTHING : `${(100 * guestSpeed).toFixed(0)} %`),
-  },
-  {
-    title: "DATA PROCESS'S PEAK",
-    align: "right",
-    cell: ({ daemonBytes }) => (daemonBytes === undefined ? NOTHING : formatSize(daemonBytes)),
-  },
-  { title: "BUSIEST THREAD S/GB", align: "right", cell: (row) => perGigabyte(row, row.busiestSeconds) },
-  { title: "MAIN THREAD S/GB", align: "right", cell: (row) => perGigabyte(row, row.mainSeconds) },
-  {
-    title: "CEILING",
-    align: "right",
-    cell: ({ busiestSeconds: busiest, ...row }) =>
-      busiest === undefined
-        ? NOTHING
-        : `${((8 * gigabytesOf(row)) / Math.max(busiest.source, busiest.destination)).toFixed(1)} Gbit/s`,
-  },
-  {
-    title: "CLOCK",
-    align: "right",
-    cell: ({ clockMs }) => (clockMs === undefined ? NOTHING : formatDuration(clockMs)),
-  },
-  {
-    title: "MACHINE'S CPU S",
-    align: "right",
-    cell: ({ machineSeconds }) => machineSeconds?.toFixed(1) ?? NOTHING,
-  },
-  // Scripts read the CPU time from the end of a row, so these two columns stay last.
-  { title: "CPU S", align: "right", cell: ({ cpuSeconds }) => cpuSeconds.toFixed(1) },
-  {
-    title: "CPU S/GB SENT",
-    align: "right",
-    cell: (row) => (row.cpuSeconds / gigabytesOf(row)).toFixed(1),
-  },
-];
-
-function report(rows: readonly Row[], settings: Settings, errors: readonly string[]): string {
-  return [
-    formatTable(COLUMNS, rows),
-    ...ratios(rows),
-    formatSettings(settings),
-    "the threads that run the guest's code are not counted among the processors' seconds\n",
-    "BUSIEST THREAD, MAIN THREAD: of the source, and of the destination\n",
-    "CLOCK, MACHINE'S CPU S: second counts, from outside; they include preparing and ending, and all other work\n",
-    "CEILING is calculated, not measured: the rate at which the busier of the two would fill a core\n",
-    ...errors.map((error) => `${error}\n`),
-  ].join("");
-}
-
 function parse(argv: readonly string[]): Options {
   const options = new Command("migrate")
     .description("a guest with its disks, there and back: ours, QEMU's own way, rsync")
@@ -532,18 +459,21 @@ function parse(argv: readonly string[]): Options {
     .addOption(
       new Option("--large", "8 GiB of data and 2 GiB of memory in use; needs 30 GiB of space").implies(LARGE),
     )
+    .option("--system", "the disk and the guest's page cache hold system files; over 1 Gbit/s; needs root")
+    .option("--rounds <n>", "the ways take turns, and the table has medians", integer({ min: 1 }), 1)
     .option("--memory-alone", "small disks, which QEMU does not copy")
     .addOption(
       new Option("--way <names...>", "to measure")
         .choices(WAYS)
-        .default(["sojourn", "qemu", "multifd", "rsync"]),
+        .default(["sojourn", "qemu", "direct", "multifd", "rsync"]),
     )
     .option("--warm", "move a second guest with the same daemons")
     .option("--blocks-per-second <n>", "that the guest reads and writes", integer({ min: 1 }), 200)
     .option("--json", "one JSON object")
     .parse(argv, { from: "user" })
     .opts<Omit<Options, "memory"> & { memory?: number }>();
-  const tablesBytes = Math.ceil((options.memoryInUse - MEMORY_IN_USE_BYTES) / 20 / 2 ** 20) * 2 ** 20;
-  const memory = options.memory ?? SYSTEM_MEMORY_BYTES + options.memoryInUse + tablesBytes;
+  const usedBytes = options.memoryInUse + cachedBytesOf(options);
+  const tablesBytes = Math.ceil((usedBytes - MEMORY_IN_USE_BYTES) / 20 / MIB) * MIB;
+  const memory = options.memory ?? SYSTEM_MEMORY_BYTES + usedBytes + tablesBytes;
   return { ...options, memory, ...(options.memoryAlone && { diskSize: SMALL_DISK_BYTES, fill: 0 }) };
 }

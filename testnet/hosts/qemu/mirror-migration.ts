@@ -8,15 +8,17 @@ import { execFile } from "node:child_process";
 import { promisify } from "node:util";
 import type { QmpClient } from "../../../node/hypervisors/qmp/qmp-client.ts";
 import { vbdNode } from "../../../node/hypervisors/qmp/vbd-nodes.ts";
+import type { Place } from "../../harness/cluster.ts";
 import { freePorts } from "../../harness/free-ports.ts";
 import {
   DOWNTIME_LIMIT_MS,
+  type MemoryMethod,
   type PlainGuest,
   type PlainQemu,
   type PlainVbd,
-  useMultifd,
+  useMemoryMethod,
 } from "./plain-guest.ts";
-import { CLIENT_KEY, SERVER_KEY } from "./tls-keys.ts";
+import { CLIENT_KEY, SERVER_KEY, TLS_HOST } from "./tls-keys.ts";
 
 export type WholeHop = { pauseMs: number; totalMs: number; diskBytes: number; memoryBytes: number };
 
@@ -24,15 +26,16 @@ export type WholeHop = { pauseMs: number; totalMs: number; diskBytes: number; me
 export async function migrateWhole(
   guest: PlainGuest,
   vbds: readonly PlainVbd[],
-  { isMultifd = false } = {},
+  method: MemoryMethod,
 ): Promise<WholeHop> {
   const begunMs = performance.now();
   const [nbdPort, migratePort] = await freePorts(2);
   const source = guest.current;
   const destination = await guest.launch("incoming", vbds, { waits: true });
-  if (isMultifd) await useMultifd([source, destination]);
-  await listen(destination.client, { nbdPort: nbdPort!, migratePort: migratePort!, count: vbds.length });
-  await mirror(source.client, { nbdPort: nbdPort!, count: vbds.length });
+  await useMemoryMethod(method, [source, destination]);
+  const { ip } = destination.place;
+  await listen(destination.client, { ip, nbdPort: nbdPort!, migratePort: migratePort!, count: vbds.length });
+  await mirror(source.client, { ip, nbdPort: nbdPort!, count: vbds.length });
   const hop = await migrate({
     source,
     destination,
@@ -41,16 +44,16 @@ export async function migrateWhole(
   });
   const totalMs = performance.now() - begunMs;
   // Count only now, or the counting would add to QEMU's times. The source's ends of the connections are still open.
-  const diskBytes = await bytesSentTo(nbdPort!);
+  const diskBytes = await bytesSent(source.place, `${ip}:${nbdPort}`);
   await guest.moveTo(destination);
   return { ...hop, totalMs, diskBytes };
 }
 
 async function listen(
   client: QmpClient,
-  { nbdPort, migratePort, count }: { nbdPort: number; migratePort: number; count: number },
+  { ip, nbdPort, migratePort, count }: { ip: string; nbdPort: number; migratePort: number; count: number },
 ): Promise<void> {
-  const addr = { type: "inet", data: { host: "127.0.0.1", port: `${nbdPort}` } } as const;
+  const addr = { type: "inet", data: { host: ip, port: `${nbdPort}` } } as const;
   await client.execute("nbd-server-start", { addr, "tls-creds": SERVER_KEY });
   for (let index = 0; index < count; index++) {
     const node = vbdNode(index);
@@ -63,13 +66,13 @@ async function listen(
     });
   }
   await client.execute("migrate-set-parameters", { "tls-creds": SERVER_KEY });
-  await client.execute("migrate-incoming", { uri: `tcp:127.0.0.1:${migratePort}` });
+  await client.execute("migrate-incoming", { uri: `tcp:${ip}:${migratePort}` });
 }
 
 /** Starts a mirror of every disk. Resolves when all mirrors have caught up with the guest. */
 async function mirror(
   client: QmpClient,
-  { nbdPort, count }: { nbdPort: number; count: number },
+  { ip, nbdPort, count }: { ip: string; nbdPort: number; count: number },
 ): Promise<void> {
   const nodes = Array.from({ length: count }, (_, index) => vbdNode(index));
   const ready = nodes.map((node) => jobIs(client, `mirror-${node}`, "ready"));
@@ -77,9 +80,10 @@ async function mirror(
     await client.execute("blockdev-add", {
       driver: "nbd",
       "node-name": `${node}-there`,
-      server: { type: "inet", host: "127.0.0.1", port: `${nbdPort}` },
+      server: { type: "inet", host: ip, port: `${nbdPort}` },
       export: node,
       "tls-creds": CLIENT_KEY,
+      "tls-hostname": TLS_HOST,
     });
     const target = `${node}-there`;
     await client.execute("blockdev-mirror", {
@@ -112,6 +116,7 @@ async function migrate({
     "max-bandwidth": 0,
     "downtime-limit": DOWNTIME_LIMIT_MS,
     "tls-creds": CLIENT_KEY,
+    "tls-hostname": TLS_HOST,
   });
   const held = statusIs(client, "pre-switchover");
   const sent = statusIs(client, "completed");
@@ -119,7 +124,7 @@ async function migrate({
     capabilities: [{ capability: "events", state: true }],
   });
   const loaded = statusIs(destination.client, "completed");
-  await client.execute("migrate", { uri: `tcp:127.0.0.1:${migratePort}` });
+  await client.execute("migrate", { uri: `tcp:${destination.place.ip}:${migratePort}` });
   await held;
   const ids = Array.from({ length: count }, (_, index) => `mirror-${vbdNode(index)}`);
   const over = ids.map((id) => jobIs(client, id, "null"));
@@ -145,11 +150,9 @@ async function statusIs(client: QmpClient, status: string): Promise<void> {
   await client.nextEvent("MIGRATION", { matches: (data) => data.status === status });
 }
 
-/**
- * Returns how many bytes were sent to a port of this machine. The numbers come from the kernel, which counts them for
- * each open connection.
- */
-async function bytesSentTo(port: number): Promise<number> {
-  const { stdout } = await promisify(execFile)("ss", ["-tinH", "dst", `127.0.0.1:${port}`]);
+/** Returns how many bytes were sent from a place to an address. The kernel counts them for each open connection. */
+async function bytesSent({ within }: Place, address: string): Promise<number> {
+  const [program = "", ...args] = [...within, "ss", "-tinH", "dst", address];
+  const { stdout } = await promisify(execFile)(program, args);
   return [...stdout.matchAll(/bytes_sent:(\d+)/g)].reduce((sum, [, bytes]) => sum + Number(bytes), 0);
 }

@@ -4,6 +4,7 @@
  */
 
 import { randomUUID } from "node:crypto";
+import { writeFile } from "node:fs/promises";
 import { join } from "node:path";
 import { DomainFolder } from "../../../node/hypervisors/domain-folder.ts";
 import { type LaunchMode, qemuArguments } from "../../../node/hypervisors/qemu/command-line.ts";
@@ -13,13 +14,20 @@ import type { QmpClient } from "../../../node/hypervisors/qmp/qmp-client.ts";
 import { QmpConnections, type QmpLease } from "../../../node/hypervisors/qmp/qmp-connections.ts";
 import { childNode, nativeOptions, upperOptions, vbdNode } from "../../../node/hypervisors/qmp/vbd-nodes.ts";
 import { messageOf } from "../../../protocol/errors.ts";
+import type { Place } from "../../harness/cluster.ts";
 import { freePorts } from "../../harness/free-ports.ts";
 import { isRunning } from "../../harness/processes.ts";
 import { pause } from "../../harness/waiting.ts";
 import { GuestConsole } from "./guest-console.ts";
 import { CLIENT_KEY, SERVER_KEY, TLS_HOST } from "./tls-keys.ts";
 
-export type PlainVbd = { name: string; path: string };
+/** `isDirect`: QEMU bypasses the host's page cache, as with `cache=none`. */
+export type PlainVbd = { name: string; path: string; isDirect?: boolean };
+
+/** `multifd` sends the memory over two connections, each with its own thread. `zstd` also compresses it there. */
+export type MemoryMethod = "plain" | "multifd" | "zstd";
+
+export const LOOPBACK: Place = { ip: "127.0.0.1", within: [] };
 
 export type PlainOptions = {
   /** The folder of this guest. Every QEMU process gets a folder of its own in it. */
@@ -33,6 +41,8 @@ export type PlainOptions = {
   /** Extra arguments for every QEMU process. */
   arguments?: readonly string[];
   vbds: readonly PlainVbd[];
+  /** The guest boots at the first place, and each migration takes it to the next one. Loopback unless set. */
+  places?: readonly Place[] | undefined;
 };
 
 /** One QEMU process and its connections. */
@@ -42,6 +52,7 @@ export type PlainQemu = {
   pid: number;
   serialPath: string;
   folder: string;
+  place: Place;
   logTail(): Promise<string>;
 };
 
@@ -95,6 +106,8 @@ export class PlainGuest {
     const spec = { id: this.#id, name: "plain", memoryBytes, vbds: [], config: "" };
     // As `create` does. With QEMU's default model, an emulated Linux does twice as many requests, and no comparison holds.
     const processor = { cpuModel: NEW_CPU_MODEL };
+    const { places = [LOOPBACK] } = this.#options;
+    const place = places[this.#launched % places.length]!;
     const folder = new DomainFolder({ runDir: this.#options.folder, id: `q${this.#launched++}` });
     await folder.create(spec.id, { mode, spec });
     const args = qemuArguments(
@@ -109,7 +122,7 @@ export class PlainGuest {
       { folder, host: { executable, acceleration, kernelFolder, extraArguments: true }, mode },
     );
     const { pid, lease } = await launchQemu(folder, {
-      executable,
+      executable: await programAt(place, { executable, folder: folder.path }),
       args: waits ? args : args.filter((argument) => argument !== "-S"),
       qmp: this.#qmp,
       onExit: () => {},
@@ -120,6 +133,7 @@ export class PlainGuest {
       pid,
       serialPath: folder.serialPath,
       folder: folder.path,
+      place,
       logTail: () => folder.logTail(),
     };
     this.#all.add(qemu);
@@ -140,15 +154,19 @@ export class PlainGuest {
   async migrateMemory({
     isEncrypted = false,
     isOverTcp = false,
-    isMultifd = false,
+    method = "plain",
+  }: {
+    isEncrypted?: boolean;
+    isOverTcp?: boolean;
+    method?: MemoryMethod;
   } = {}): Promise<MemoryHop> {
     const begunMs = performance.now();
     const source = this.#current;
     const destination = await this.launch("incoming", this.#options.vbds);
     const uri = isOverTcp
-      ? `tcp:127.0.0.1:${(await freePorts(1))[0]}`
+      ? `tcp:${destination.place.ip}:${(await freePorts(1))[0]}`
       : `unix:${join(destination.folder, "stream")}`;
-    if (isMultifd) await useMultifd([source, destination]);
+    await useMemoryMethod(method, [source, destination]);
     await destination.client.execute("migrate-set-parameters", {
       "tls-creds": isEncrypted ? SERVER_KEY : "",
     });
@@ -200,10 +218,25 @@ export class PlainGuest {
   }
 }
 
-/** Lets the next migration use several connections, each with its own threads: two, by QEMU's default. */
-export async function useMultifd(ends: readonly PlainQemu[]): Promise<void> {
+/** Returns a program that runs QEMU at `place`, with the same process id. */
+async function programAt(
+  { within }: Place,
+  { executable, folder }: { executable: string; folder: string },
+): Promise<string> {
+  if (within.length === 0) return executable;
+  const path = join(folder, "qemu");
+  await writeFile(path, `#!/bin/sh\nexec ${within.join(" ")} '${executable}' "$@"\n`, { mode: 0o755 });
+  return path;
+}
+
+/** Sets how the next migration sends the memory. */
+export async function useMemoryMethod(method: MemoryMethod, ends: readonly PlainQemu[]): Promise<void> {
+  if (method === "plain") return;
   const capabilities = [{ capability: "multifd", state: true }];
-  for (const { client } of ends) await client.execute("migrate-set-capabilities", { capabilities });
+  for (const { client } of ends) {
+    await client.execute("migrate-set-capabilities", { capabilities });
+    if (method === "zstd") await client.execute("migrate-set-parameters", { "multifd-compression": "zstd" });
+  }
 }
 
 /** Migrates the guest with pre-copy to a QEMU that waits at `uri`. Resolves when the guest runs there. */
@@ -255,11 +288,13 @@ export async function migrate({
  * Returns the arguments with which QEMU opens a disk. They are the same that Sojourn's domains have between
  * migrations.
  */
-export function vbdArguments({ name, path }: PlainVbd, index: number): string[] {
+export function vbdArguments({ name, path, isDirect }: PlainVbd, index: number): string[] {
   const node = vbdNode(index);
   const child = childNode(node);
+  const cached = nativeOptions(child, { path, isDevice: false });
+  const file = isDirect ? { ...cached, cache: { direct: true }, aio: "native" } : cached;
   return [
-    ...["-blockdev", JSON.stringify(nativeOptions(child, { path, isDevice: false }))],
+    ...["-blockdev", JSON.stringify(file)],
     ...["-blockdev", JSON.stringify(upperOptions(node, child))],
     "-device",
     `virtio-blk-pci,id=${node}-device,drive=${node},serial=${name},write-cache=on,werror=stop,rerror=stop,bootindex=${index + 1}`,

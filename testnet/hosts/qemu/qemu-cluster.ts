@@ -2,7 +2,7 @@
 
 import { mkdir, symlink } from "node:fs/promises";
 import { join } from "node:path";
-import { Cluster } from "../../harness/cluster.ts";
+import { Cluster, type Place } from "../../harness/cluster.ts";
 import { type GuestImage, guestImage } from "./guest-image.ts";
 import { type QemuPackages, qemuPackages } from "./packages.ts";
 
@@ -23,10 +23,15 @@ export async function guestParts(say: (what: string) => void): Promise<GuestPart
 export async function startQemuCluster(
   names: readonly string[],
   { packages, image }: GuestParts,
-  { acceleration, extraArguments = false }: { acceleration: "tcg" | "kvm"; extraArguments?: boolean },
+  {
+    acceleration,
+    extraArguments = false,
+    place,
+  }: { acceleration: "tcg" | "kvm"; extraArguments?: boolean; place?: ((name: string) => Place) | undefined },
 ): Promise<Cluster> {
   const cluster = await Cluster.start({
     names,
+    ...(place && { place }),
     config: {
       qemu: { executable: packages.executable, acceleration, extraArguments },
       // Allow sockets as networks, because the guest's beats are sent through one.

@@ -55,6 +55,9 @@ export async function makeCertificates(folder: string): Promise<void> {
     const args = ["req", "-x509", "-config", "/dev/null", ...key, ...files, ...contents, ...signer];
     return promisify(execFile)("openssl", args, { cwd: folder });
   };
+  // Without this file, each QEMU that may be a server searches for a prime when it starts.
+  const group = ["-algorithm", "DH", "-pkeyopt", "group:ffdhe2048", "-out", "dh-params.pem"];
+  await promisify(execFile)("openssl", ["genpkey", "-genparam", ...group], { cwd: folder });
   await make("ca", ["basicConstraints=critical,CA:TRUE", "keyUsage=keyCertSign"], []);
   for (const end of ["server", "client"]) {
     const extensions = [
