@@ -116,6 +116,7 @@ function climb(
     attempt: state.attempt,
     session: state.session,
     choices,
+    isDirect: event.isDirect === true,
     sender,
     written: blockCounts.map((count) => new BlockBitmap(count)),
     deferred: blockCounts.map((count) => new BlockBitmap(count)),

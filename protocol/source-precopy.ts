@@ -11,6 +11,9 @@
  * the next round. If the guest has rewritten too many blocks that were already sent, copying is wasted. The source then
  * copies only the memory, and leaves the rest of the disk for post-copy. It does so only if that rest is small, because
  * the guest depends on the source until the rest has arrived.
+ *
+ * The guest may use its own disks while they are copied. They are switched to the export when the memory stage begins.
+ * That switch is a round too, and the first one that is sure to report every write (PROTOCOL.md §4.3).
  */
 
 import { populationOf } from "./block-bitmap.ts";
@@ -68,7 +71,13 @@ export function preCopy(state: Phase<"pre-copy">, event: SourceEvent, context: S
 function beginMemory({ attempt, trip, link }: Phase<"pre-copy">, context: SourceContext): SourceStep {
   const memory = { attempt, ready: false, converged: false };
   const state: Copying = { phase: "memory-copy", link, attempt, trip, memory };
-  return [state, [...askForMemory(attempt, context), ...fillIfUp(state, context)]];
+  return [state, [...switchDisks(trip), ...askForMemory(attempt, context), ...fillIfUp(state, context)]];
+}
+
+function switchDisks(trip: Trip): SourceEffect[] {
+  if (!trip.isDirect) return [];
+  trip.roundsOpen += 1;
+  return [{ type: "switch-disks", attempt: trip.attempt }];
 }
 
 /**
@@ -201,7 +210,7 @@ function memoryAgain(
 /** Sends more blocks. Asks for the guest's new writes at the end of a round, or when a check is due. */
 function goOn(state: Copying, context: SourceContext): SourceEffect[] {
   const { trip } = state;
-  const look = isCheckDue(state, context) ? collect(trip) : [];
+  const look = isCheckDue(state, context) ? collect(trip, { isCheck: true }) : [];
   const effects = [...look, ...fillIfUp(state, context)];
   if (effects.length > 0 || !(isQuiet(state) || isAlmostOver(state))) return effects;
   // While memory is copied, the next round begins when a pass over the memory ends. Without this condition, empty
@@ -241,9 +250,9 @@ function isQuiet({ link, trip }: Copying): boolean {
   return link === "up" && !trip.sender.hasInFlight && trip.roundsOpen === 0;
 }
 
-function collect(trip: Trip): SourceEffect[] {
+function collect(trip: Trip, how: { isCheck?: true } = {}): SourceEffect[] {
   trip.roundsOpen += 1;
-  return [{ type: "collect-dirty", attempt: trip.attempt }];
+  return [{ type: "collect-dirty", attempt: trip.attempt, ...how }];
 }
 
 /** Sends the first blocks. If there are none, asks at once which blocks the guest has written meanwhile. */

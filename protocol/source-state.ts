@@ -71,12 +71,13 @@ export type SourceEvent =
   /**
    * Answers `start-tracking`. `written` has the blocks of a disk that were written after this host got the VM and
    * before the tracking started. If it is not certain which blocks these are, for example after a crash, `untrusted`
-   * says why, and `written` has every block.
+   * says why, and `written` has every block. `isDirect`: the guest uses its own disks until `switch-disks`.
    */
   | {
       type: "tracking";
       attempt: number;
       atMs: number;
+      isDirect?: boolean;
       vbds: readonly { written: BlockBitmap; untrusted?: string; point?: LadderFacts["point"] }[];
     }
   /**
@@ -94,9 +95,10 @@ export type SourceEvent =
       differing: readonly number[];
     }
   /**
-   * Answers `collect-dirty` with the blocks that the guest has written since the last such answer. `carriedBlocks`
-   * counts the stored blocks whose contents crossed the link: not zero blocks, nor blocks that the destination had
-   * already.
+   * Answers `collect-dirty` or `switch-disks` with the blocks that the guest has written since the last such answer.
+   * While the guest uses its own disks, a write may be reported by a later answer, at the latest by that of the switch.
+   * `carriedBlocks` counts the stored blocks whose contents crossed the link: not zero blocks, nor blocks that the
+   * destination had already.
    */
   | {
       type: "dirty";
@@ -106,7 +108,7 @@ export type SourceEvent =
       blocks: readonly BlockBitmap[];
     }
   /**
-   * The guest has written these blocks again before `send-blocks` could read them, so they were not sent. The next
+   * The guest has written these blocks again, or seems to have, so `send-blocks` has not sent them. The next
    * `dirty` or `fenced` reports them. If these are all blocks of the `ticket`, no message was sent, and no
    * acknowledgement will come.
    */
@@ -174,7 +176,10 @@ export type SourceEffect =
    * the VM is frozen.
    */
   | { type: "throttle-writes"; share: number }
-  | { type: "collect-dirty"; attempt: number }
+  /** `isCheck`: the round goes on, so the driver may answer with the writes that it knows of already. */
+  | { type: "collect-dirty"; attempt: number; isCheck?: true }
+  /** Move the guest's I/O to this host's export, which tracks every write exactly, and can be fenced. */
+  | { type: "switch-disks"; attempt: number }
   | { type: "scan-allocated"; attempt: number; vbd: VbdIndex }
   /** Compute digests of our own blocks and compare them with the peer's `digests`. */
   | {
@@ -226,6 +231,8 @@ export type Trip = {
   readonly attempt: number;
   readonly session: string;
   readonly choices: readonly SyncChoice[];
+  /** True if the guest uses its own disks until the memory stage begins. */
+  readonly isDirect: boolean;
   readonly sender: BlockSender;
   /** Blocks that the guest has written since the current pass over the disk began. The next pass sends them. */
   readonly written: readonly BlockBitmap[];
@@ -239,8 +246,8 @@ export type Trip = {
   /** How fast the disk was copied before the memory; undefined until the first measurement. */
   pace: Pace | undefined;
   /**
-   * Number of unanswered `collect-dirty` and `fence` effects. Each answer reports blocks that the guest has written.
-   * A freeze must wait for all answers, or these blocks would be lost.
+   * Number of unanswered `collect-dirty`, `switch-disks` and `fence` effects. Each answer reports blocks that the guest
+   * has written. A freeze must wait for all answers, or these blocks would be lost.
    */
   roundsOpen: number;
   /** Number of the current pass over the disk, from 1. Passes over the memory do not count. */

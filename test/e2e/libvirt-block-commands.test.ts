@@ -293,6 +293,25 @@ describe.skipIf(LACK !== undefined)(
       await expectWorking(vm);
     });
 
+    test("works in pre-copy, but a job that outlasts it, or a new file, ends the migration", async () => {
+      const vm = await newVm([RAW]);
+      const inPrecopy = (work: () => Promise<unknown>) =>
+        during(
+          "source-precopy",
+          () => vm.migrate(stage.beta),
+          () => work().then(() => vm.write()),
+        );
+      await vm.write();
+      expect(await inPrecopy(() => beginBackup(vm, RAW))).toContain("a job of libvirt (backup-begin)");
+      await vm.virsh(`domjobabort ${vm.name}`);
+      await untilBackedUp(vm);
+      await vm.write();
+      const pivot = `blockcopy ${vm.name} ${RAW.name} ${newPath()} --transient-job --wait --pivot`;
+      expect(await inPrecopy(() => vm.virsh(pivot))).toContain(`the disk ${RAW.name}`);
+      await vm.migrate(stage.beta);
+      await expectWorking(vm);
+    });
+
     test("ends a migration with a change that would not arrive", async () => {
       const vm = await newVm([IMAGE]);
       const after = (line: string) =>

@@ -27,12 +27,15 @@ test.skipIf(LACK !== undefined)(
 
     const stalls = [await stallAt(alpha, "source-precopy"), await stallAt(alpha, "source-memory-copy")];
     const moved = vm.migrate(gamma);
+    const ways: unknown[] = [];
     for (const stall of stalls) {
       await stall.reached();
+      ways.push((await alpha.call("show", { domain: "web" })).vbdFiles?.[0]?.attachment);
       await vm.write();
       await stall.release();
     }
     await moved;
+    expect(ways).toEqual(["qmp, native", "qmp, in a window"]);
     await vm.write();
     await gamma.kill9();
     await vm.write();

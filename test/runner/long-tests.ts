@@ -17,7 +17,7 @@ export const LONG_TESTS = [
   "test/storage/files/hanging-disks.test.ts",
   "test/node/data/domains/job-pairs.test.ts",
   "test/node/data/{changes-only,own-storage}.test.ts",
-  "test/node/data/migration/point-first.test.ts",
+  "test/node/data/migration/own-disks.test.ts",
   "test/node/data/replication/{damaged-files,direct-points}.test.ts",
   "test/node/data/check/{doubts,doubted-moves,checked-reads}.test.ts",
   "test/node/data/migration/destination/failed-migration.test.ts",

@@ -18,6 +18,19 @@ const source: readonly Mutant[] = [
     this.#early.delete(position);`,
   },
   {
+    name: "a guest is frozen on its own disks",
+    file: "protocol/source-precopy.ts",
+    find: "  if (!trip.isDirect) return [];",
+    replace: "  return [];",
+  },
+  {
+    name: "the freeze does not wait for the switch of the disks",
+    file: "protocol/source-precopy.ts",
+    find: `  trip.roundsOpen += 1;
+  return [{ type: "switch-disks"`,
+    replace: `  return [{ type: "switch-disks"`,
+  },
+  {
     name: "the handover is sent before it is durable",
     file: "protocol/source-handover.ts",
     find: `    { type: "persist", record: { phase: "handed-over", migration, destination, generation } },

@@ -5,6 +5,7 @@
 import { BLOCK_SIZE_BYTES } from "../../protocol/units.ts";
 import type { StoreOptions } from "./disk.ts";
 import { SECTOR_BYTES } from "./disk.ts";
+import type { TrackerKind } from "./own-disks.ts";
 import type { Prng } from "./prng.ts";
 
 export type Options = {
@@ -71,6 +72,8 @@ export type Options = {
   /** Percentage of the flushes at the end of post-copy that fail. */
   flushFailingPercent: number;
   hypervisorRefusesPercent: number;
+  /** Set if the guest uses its own disks during pre-copy: who tracks its writes. */
+  tracker?: TrackerKind | undefined;
   /** How often the operator shuts the domain down before a migration, in percent. It then stays off on its way. */
   offPercent: number;
 };
@@ -160,6 +163,7 @@ export function drawOptions(prng: Prng, late: Prng): Options {
     lanes: late.chance(50) ? late.between(1, 4) : 0,
     machine: { ...drawn.machine, writeSlowdownMax, sentInVainMax, leftSecondsMax },
     every: { ...drawn.every, fullMs, virshMs },
+    tracker: late.pick([undefined, "qemu", "kernel"] as const),
   };
 }
 

@@ -8,6 +8,7 @@
 import { CarriedBlocks } from "../../node/data/migration/source/carried-blocks.ts";
 import { LastWrites } from "../../node/data/migration/source/last-writes.ts";
 import { splitRuns } from "../../node/data/transfer/block-runs.ts";
+import type { BlockBitmap } from "../../protocol/block-bitmap.ts";
 import type {
   BlocksPurpose,
   DestinationMessage,
@@ -151,8 +152,11 @@ export class SourceDriver {
         return this.#send(effect.message);
       case "send-blocks":
         return this.#sendBlocks(effect);
-      case "start-tracking":
-        return this.#answer({ ...effect, type: "tracking", atMs: this.#now, vbds: this.#vbds.startRounds() });
+      case "start-tracking": {
+        const tracker = this.#isOff ? undefined : this.daemon.around.options.tracker;
+        const [vbds, isDirect] = [this.#vbds.startRounds(tracker), tracker !== undefined];
+        return this.#answer({ ...effect, type: "tracking", atMs: this.#now, vbds, isDirect });
+      }
       case "throttle-writes":
         // Throttling delays the answers to the guest's writes. In the simulation, these answers take a random time
         // anyway, so there is nothing to do.
@@ -160,10 +164,13 @@ export class SourceDriver {
       case "stop-tracking":
         return this.#vbds.stopRounds();
       case "collect-dirty": {
-        const { count: carriedBlocks } = this.#carried;
-        const blocks = this.#vbds.takeRound();
-        return this.#answer({ ...effect, type: "dirty", atMs: this.#now, carriedBlocks, blocks });
+        const { process, around } = this.daemon;
+        const maySkip = effect.isCheck === true && around.options.tracker !== undefined;
+        const blocks = this.#vbds.takeRound({ isSkipped: maySkip && process.prng.chance(50) });
+        return this.#answer(this.#dirty(effect.attempt, blocks));
       }
+      case "switch-disks":
+        return this.#later(() => this.#switchDisks(effect.attempt));
       case "scan-allocated":
         return this.#later(async () => {
           const blocks = await allocatedBlocks(this.#store(effect.vbd));
@@ -211,6 +218,20 @@ export class SourceDriver {
       case "drop-link":
         return this.#speaking?.end();
     }
+  }
+
+  #dirty(attempt: number, blocks: readonly BlockBitmap[]): SourceEvent {
+    return { type: "dirty", attempt, atMs: this.#now, carriedBlocks: this.#carried.count, blocks };
+  }
+
+  /** The switch may take longer than the whole memory. */
+  async #switchDisks(attempt: number): Promise<SourceEvent | undefined> {
+    const { process } = this.daemon;
+    await process.sleep(process.prng.pick([0, 10, 300]));
+    const { state } = this;
+    if (!("trip" in state) || state.trip?.attempt !== attempt) return undefined;
+    const blocks = await this.#vbds.switchDisks();
+    return blocks && this.#dirty(attempt, blocks);
   }
 
   #send(message: Extract<SourceEffect, { type: "send" }>["message"]): void {

@@ -9,6 +9,7 @@ import { MissingBlockStore } from "../../storage/logs/missing-block-store.ts";
 import { PresenceLog } from "../../storage/logs/presence-log.ts";
 import { TrackedBlockStore } from "../../storage/logs/tracked-block-store.ts";
 import { type DiskFaults, SimBlockStore, SimByteFile, SimFile, type StoreOptions } from "./disk.ts";
+import { OwnDisk, type TrackerKind } from "./own-disks.ts";
 import type { Process } from "./process.ts";
 
 /** One host's files in its current boot. */
@@ -124,6 +125,8 @@ export class GuestVbds {
   readonly #stacks: readonly Stack[];
   #fenceCount = 0;
   #isTracking = false;
+  /** Set while a migration leaves the guest on its own disks. */
+  #own: readonly OwnDisk[] | undefined;
 
   private constructor(generation: Generation, stacks: readonly Stack[]) {
     this.generation = generation;
@@ -162,15 +165,17 @@ export class GuestVbds {
   }
 
   store(vbd: number): BlockStore {
-    return this.#stacks[vbd]!.tracked;
+    return this.#own?.[vbd]?.store ?? this.#stacks[vbd]!.tracked;
   }
 
   written(vbd: number): BlockBitmap {
     return this.#stacks[vbd]!.tracked.written;
   }
 
-  startRounds(): { written: BlockBitmap; untrusted?: string }[] {
+  /** With a `tracker`, the guest uses its own disks until `switchDisks`. */
+  startRounds(tracker?: TrackerKind): { written: BlockBitmap; untrusted?: string }[] {
     this.#isTracking = true;
+    this.#own = tracker && this.#stacks.map(({ tracked }) => new OwnDisk(tracked, tracker));
     return this.#stacks.map(({ tracked, untrusted }) => {
       tracked.startRound();
       const written = tracked.written.clone();
@@ -180,15 +185,27 @@ export class GuestVbds {
 
   stopRounds(): void {
     this.#isTracking = false;
+    this.#own = undefined;
     for (const { tracked } of this.#stacks) tracked.stopRound();
   }
 
   roundOf(vbd: number): BlockBitmap | undefined {
-    return this.#stacks[vbd]!.tracked.round;
+    return this.#own === undefined ? this.#stacks[vbd]!.tracked.round : undefined;
   }
 
-  takeRound(): BlockBitmap[] {
-    return this.#stacks.map(({ tracked }) => tracked.takeRound());
+  takeRound({ isSkipped = false } = {}): BlockBitmap[] {
+    const harvested = this.#own?.map((disk) => disk.harvest({ isSkipped }));
+    return harvested ?? this.#stacks.map(({ tracked }) => tracked.takeRound());
+  }
+
+  /** Waits for the writes in flight, and returns the last harvest; undefined if the rounds have ended meanwhile. */
+  async switchDisks(): Promise<BlockBitmap[] | undefined> {
+    const own = this.#own;
+    await Promise.all(this.#stacks.map(({ tracked }) => tracked.still()));
+    const blocks = own === this.#own ? own?.map((disk) => disk.last()) : undefined;
+    if (blocks !== undefined) this.#own = undefined;
+    for (const { tracked } of this.#stacks) tracked.goOn();
+    return blocks;
   }
 
   /**
@@ -200,7 +217,8 @@ export class GuestVbds {
     const fence = ++this.#fenceCount;
     await Promise.all(this.#stacks.map(({ tracked }) => tracked.fence()));
     const durable = this.flush();
-    const isCurrent = fence === this.#fenceCount && this.#isTracking;
+    // The fence belongs to the export, which knows nothing of the writes to the guest's own disks.
+    const isCurrent = fence === this.#fenceCount && this.#isTracking && this.#own === undefined;
     const written = this.#stacks.map(({ tracked }) => tracked.written.clone());
     return { dirty: isCurrent ? this.takeRound() : written.map(noneOf), written, durable };
   }

@@ -59,9 +59,9 @@ const WAYS: readonly Way[] = [
   { name: "QEMU's mirror", begin: (stage) => beginJob(stage, "blockdev-mirror") },
   { name: "QEMU's backup", begin: (stage) => beginJob(stage, "blockdev-backup") },
   { name: "a point", hasAim: true, begin: beginPoint },
-  { name: "a long migration", hasAim: true, begin: (stage) => beginMigration(stage, "B", {}) },
-  // With a deadline, a migration does not begin with a point. This one is too far away to slow the guest.
-  { name: "pre-copy", begin: (stage) => beginMigration(stage, "C", { withinSeconds: 900 }) },
+  { name: "pre-copy", hasAim: true, begin: (stage) => beginMigration(stage, {}) },
+  // The first pass never ends here, so the guest is not slowed.
+  { name: "through the daemon", begin: (stage) => beginMigration(stage, { writeSlowdownMax: 0.5 }) },
 ];
 
 const run = promisify(execFile);
@@ -159,13 +159,13 @@ async function beginPoint(stage: Stage): ReturnType<Way["begin"]> {
   };
 }
 
-async function beginMigration(stage: Stage, to: "B" | "C", more: MigrateOptions): ReturnType<Way["begin"]> {
+async function beginMigration(stage: Stage, more: MigrateOptions): ReturnType<Way["begin"]> {
   const { owner } = stage;
   const copying = Promise.withResolvers<void>();
   const options = { ...more, bandwidthMaxBytesPerSecond: LINK_BYTES_PER_SECOND };
   const migration = owner.call(
     "migrate",
-    { domain: DOMAIN, to, options },
+    { domain: DOMAIN, to: "C", options },
     {
       onEvent: ({ phase, sentBytes }) =>
         void (phase === "pre-copy" && sentBytes > 1 << 20 && copying.resolve()),
@@ -176,8 +176,6 @@ async function beginMigration(stage: Stage, to: "B" | "C", more: MigrateOptions)
     await owner.call("cancel", { domain: DOMAIN });
     const outcome = await migration.catch(({ code }: { code?: string }) => code);
     if (outcome !== "MIGRATION_CANCELLED") throw new Error("the migration has ended too early");
-    // A cancelled pre-copy leaves no replica to purge by name. The next one compares what C has got.
-    if (to === "B") await purgeCopy(stage);
   };
 }
 

@@ -1,7 +1,7 @@
 /**
  * The interface by which migrations use a VM's disks on this host, whatever lies between the guest and its disks. With
  * `nbd`, the guest always uses our NBD export. With `qmp` (QEMU) and `dm` (the kernel) it uses its disks directly,
- * except in NBD mode (a "window" in identifiers). In NBD mode, as during a migration, all its I/O goes through our
+ * except in NBD mode (a "window" in identifiers). In NBD mode, as at the end of a migration, all its I/O goes through our
  * export. Every attachment passes `test/contract/attachment.contract.ts`.
  */
 
@@ -116,9 +116,9 @@ export interface Attachment extends Copies {
   endWindow(): Promise<void>;
   /**
    * Keeps libvirt from starting a backup, which a migration would break, until NBD mode ends. Throws if one runs, or if
-   * libvirt has taken a disk off our exports. Call `beginWindow` first.
+   * libvirt has taken a disk off our exports. Call `beginWindow` first, or pass `isEarly`, which only looks for jobs.
    */
-  reserveForMigration?(): Promise<void>;
+  reserveForMigration?(options?: { isEarly: boolean }): Promise<void>;
   /**
    * Asks QEMU or the kernel which blocks the VM wrote while it used its disks directly, not through our exports, and
    * adds them to `written`.

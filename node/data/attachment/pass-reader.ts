@@ -23,14 +23,17 @@ export class PassReader {
   /** One for each disk. They stay valid while other readers begin and end NBD mode. */
   readonly stores: readonly BlockStore[];
   readonly #attachment: ReadAttachment;
-  readonly #keepsMarks: boolean;
+  /** True if a harvest also reports the writes that earlier ones have reported: see `clearMarks`. */
+  readonly keepsMarks: boolean;
+  /** Ends the NBD mode in which `clearMarks` has left the guest. */
+  #endStay: (() => Promise<void>) | undefined;
   #takenOver: Promise<void> | undefined;
   #isClosed = false;
 
   private constructor(attachment: ReadAttachment, stores: readonly BlockStore[], keepsMarks: boolean) {
     this.stores = stores;
     this.#attachment = attachment;
-    this.#keepsMarks = keepsMarks;
+    this.keepsMarks = keepsMarks;
   }
 
   /** Rejects if the guest bypasses the host's page cache, and this process cannot. */
@@ -60,11 +63,20 @@ export class PassReader {
     return this.#attachment.harvest();
   }
 
-  /** Keeps later harvests from reporting the earlier writes again. The kernel needs a new tracker for that. */
-  async clearMarks(): Promise<void> {
-    if (!this.#keepsMarks) return;
+  /**
+   * Keeps later harvests from reporting the earlier writes again. The kernel needs a new tracker for that. `stayMs`: how
+   * long NBD mode lasts afterwards, for a caller that may soon need it anyway.
+   */
+  async clearMarks({ stayMs = 0 } = {}): Promise<void> {
+    if (!this.keepsMarks) return;
     await this.#attachment.begin();
-    await this.#attachment.end();
+    if (stayMs === 0 || this.#isClosed || this.#endStay !== undefined) return this.#attachment.end();
+    const timer = setTimeout(() => void this.#endStay?.(), stayMs);
+    this.#endStay = () => {
+      clearTimeout(timer);
+      this.#endStay = undefined;
+      return this.#attachment.end();
+    };
   }
 
   /** Begins NBD mode until `close`. Each write is then recorded before a read can see it. */
@@ -76,6 +88,7 @@ export class PassReader {
 
   async close(): Promise<void> {
     this.#isClosed = true;
+    await this.#endStay?.();
     // The caller of `takeOver` has got its error.
     await this.#takenOver?.then(this.#attachment.end, () => undefined);
     await Promise.all(this.stores.map((store) => store.close()));
@@ -98,6 +111,10 @@ class PassStore extends ReadOnlyStore {
     return this.#direct === undefined
       ? store.read(offset, target, purpose)
       : this.#direct.read(offset, target);
+  }
+
+  isCached(offset: number, length: number): boolean {
+    return this.#direct === undefined && (this.#present().isCached?.(offset, length) ?? true);
   }
 
   extents(offset: number, length: number): ReturnType<BlockStore["extents"]> {

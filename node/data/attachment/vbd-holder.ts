@@ -48,6 +48,8 @@ export interface VbdHolder {
   bypass?(): Promise<Error | undefined>;
   /** Keeps QEMU's manager (libvirt) from starting block jobs until `toNative`. Throws VBD_BUSY if one is running. */
   excludeJobs?(): Promise<void>;
+  /** Throws VBD_BUSY if a block job of QEMU's manager is running. */
+  refuseJobs?(): Promise<void>;
   /**
    * Lets the guest use the disks' files or devices directly. Calls `exported.flush` when no more requests can reach our
    * exports, to make their writes durable. If it rejects, some disks may have been switched: see `bypass`.

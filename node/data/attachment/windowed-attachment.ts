@@ -1,6 +1,6 @@
 /**
  * An attachment whose guest normally uses the files or devices of its disks directly (native). Only in NBD mode (a
- * "window" in identifiers), as during a migration, does its I/O go through our NBD export.
+ * "window" in identifiers), as at the end of a migration, does its I/O go through our NBD export.
  *
  *     native                          beginWindow ──▶    NBD mode
  *     QEMU or the kernel ("holder")                      our server (an NbdAttachment)

@@ -170,7 +170,7 @@ export class Backups implements BackupSide {
     };
     // Refuse a VM that has just arrived, too: its files lack blocks until the migration is over.
     const isArriving = await hasMigration(metadata, "holdsOwnDisks", id);
-    if (domains.jobs.isMoving(id) || isArriving)
+    if (domains.jobs.obstacle({ id }, "backup") === "migration" || isArriving)
       refuse("the VM is being migrated", "try again when the migration is over");
     const { setAside = [] } = point === undefined ? {} : await this.#deps.points.held(id);
     if (domain.owner !== self || setAside.some(({ name }) => name === point))

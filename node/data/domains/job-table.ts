@@ -93,7 +93,10 @@ const ROWS = {
   change: { ...COMMAND, refusedBy: ["migration", "shutdown"], locks: true },
   purge: { ...COMMAND, takes: ["disks", "replica"], refusedBy: ["migration", "shutdown"], locks: true },
   recovery: { ...COMMAND, locks: true, beginsAtOnce: true },
-  /** Begins with a `switch` at its source, and with a `rollback` at its destination. */
+  /**
+   * Begins with a `switch` at its source, and with a `rollback` at its destination. It leaves the disks to the jobs that
+   * use them while the guest is on its own disks: see `Jobs.sharingMigrationTo`.
+   */
   migration: { says: "the VM is being migrated", takes: ["disks", "replica"], refusedBy: ["migration"] },
 } as const satisfies Record<string, Row<string>>;
 

@@ -30,6 +30,8 @@ export type Job = Subject & {
 export class Jobs {
   /** Returns the id of the VM's migration. `Migrations` lists those itself, because they outlast a restart. */
   migrationOf: (domain: string) => string | undefined = () => undefined;
+  /** Returns the destination of the VM's migration, as long as that leaves the guest on its own disks. */
+  sharingMigrationTo: (domain: string) => string | undefined = () => undefined;
   /** Forgets the VM's ended migrations whose other host is no member any more. Returns a member that one waits for. */
   forgetEnded: (domain: string) => Promise<string | undefined> = async () => undefined;
   /** Ends all readers of the VM's recovery points. `KeptPoints` tracks them itself, under the `points` lock. */
@@ -92,8 +94,20 @@ export class Jobs {
 
   /** Returns the kind of a running job that would refuse this one now. */
   obstacle(vm: Subject, kind: JobKind): JobKind | undefined {
-    if (answerOf(kind, "migration") === "is refused" && this.isMoving(vm.id)) return "migration";
+    const isRefused = answerOf(kind, "migration") === "is refused" && this.isMoving(vm.id);
+    if (isRefused && !this.#runsBesideMigration(vm, kind)) return "migration";
     return this.#met(vm, kind, "is refused")[0]?.kind;
+  }
+
+  #runsBesideMigration({ id, host }: Subject, kind: JobKind): boolean {
+    const destination = this.sharingMigrationTo(id);
+    return destination !== undefined && destination !== host && JOBS[kind].uses?.includes("disks") === true;
+  }
+
+  /** Ends the jobs that have run beside the VM's migration. */
+  async endForMigration(id: string): Promise<void> {
+    const readers = this.#met({ id }, "switch", "ends it");
+    await Promise.all(readers.map((job) => job.end(JOBS.migration.says)));
   }
 
   /** Throws the table's error if the job would be refused now. */
@@ -102,7 +116,7 @@ export class Jobs {
     if (obstacle === undefined) return;
     const { refusedBy = [], error } = JOBS[kind];
     const [domain, reason] = [vm.name ?? vm.id, JOBS[obstacle].says];
-    if (refusedBy.includes("migration")) this.refuseMoving(vm);
+    if (obstacle === "migration" && refusedBy.includes(obstacle)) this.refuseMoving(vm);
     if (obstacle === "shutdown" && refusedBy.includes(obstacle))
       throw new NodeError("DOMAIN_STOPPING", { domain });
     throw error?.({ domain, reason, host: this.#deps.hostName }) ?? new NodeError("USAGE", { reason });

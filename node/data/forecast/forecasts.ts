@@ -126,14 +126,6 @@ export class Forecasts {
     return outrunOf(await this.known(domain), journey, { everyMs, bytesPerSecondMax: Math.max(...limits) });
   }
 
-  /** Returns the rate of the link to a host; undefined if it was never measured. */
-  async linkBytesPerSecond({ id, hypervisor }: DomainRecord, host: string): Promise<number | undefined> {
-    const journey = { domain: id, hypervisor, from: this.#deps.self, to: host };
-    const request = { memorySizeBytes: 0, isCompared: false, roundTripMs: 0, bytesPerMsMax: Infinity };
-    const conditions = figuresOf(await this.known(), journey, request)?.conditions;
-    return conditions && conditions.linkBytesPerMs * 1000;
-  }
-
   /**
    * Returns everything that forecasts are based on. With `domain`, this includes migrations of the VM from before this
    * host made forecasts.

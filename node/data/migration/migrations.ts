@@ -18,7 +18,6 @@ import { dataBytesOf } from "../../hypervisors/kernel/data-bytes.ts";
 import type { CopiesDeps } from "../domains/copies/copies.ts";
 import { awaitDisks, hangingDiskOf } from "../domains/disks/answering-disks.ts";
 import { readGenerationLog } from "../domains/disks/stored-log.ts";
-import type { Freezer } from "../quiesce/freezer.ts";
 import { BulkConnection } from "../transfer/connection.ts";
 import { pauseSettingsIn } from "./busy-options.ts";
 import type { IncomingDomainDeps } from "./destination/incoming-domain.ts";
@@ -30,10 +29,8 @@ import { LayersFirst, type LayersFirstDeps } from "./source/layers-first.ts";
 import { movable } from "./source/movable-domain.ts";
 import { checkStayed, reportOf } from "./source/outcome.ts";
 import { type OutgoingDeps, outgoingContext, type SharedTurns } from "./source/outgoing-deps.ts";
-import { OutgoingMigration } from "./source/outgoing-migration.ts";
-import { PointFirst, type PointFirstDeps } from "./source/point-first.ts";
+import { NOT_THAWED, OutgoingMigration } from "./source/outgoing-migration.ts";
 import { PreMigrate } from "./source/pre-migrate.ts";
-import type { Prelude } from "./source/prelude.ts";
 import { type ThawDeps, untilMayRun, wouldThaw } from "./thaw.ts";
 import { Turn } from "./turn.ts";
 
@@ -41,17 +38,15 @@ export type MigrationsDeps = CopiesDeps &
   IncomingDomainDeps &
   OutgoingDeps &
   LayersFirstDeps &
-  PointFirstDeps &
   RestartingDeps &
   ThawDeps & {
     limits: { atOnceMax: number };
     points: IncomingDeps["points"];
     checkArrival: IncomingDeps["checkArrival"];
     isMember(host: string): Promise<boolean>;
-    freezer: Pick<Freezer, "isThawedSoon">;
   };
 
-type SentFirst = { hook: PreMigrate; layers: LayersFirst | undefined; point?: PointFirst };
+type SentFirst = { hook: PreMigrate; layers: LayersFirst | undefined };
 
 export class Migrations {
   readonly #deps: MigrationsDeps;
@@ -61,8 +56,8 @@ export class Migrations {
   readonly #outgoing = new Map<string, OutgoingMigration>();
   /** Outgoing migrations that were given up, but still have to tell their destination. */
   readonly #leaving = new Set<OutgoingMigration>();
-  /** By VM: a migration that is still sending layers or a point, before its main transfer begins. */
-  readonly #preludes = new Map<string, Prelude>();
+  /** By VM: a migration that is still sending layers, before its main transfer begins. */
+  readonly #sendingLayers = new Map<string, LayersFirst>();
   readonly #incoming: IncomingMigrations;
   readonly #restarting: Restarting;
   /**
@@ -79,6 +74,10 @@ export class Migrations {
     this.#deps = deps;
     deps.domains.jobs.migrationOf = (domain) =>
       this.outgoing(domain)?.context.migration ?? this.#incoming.idOf(domain) ?? this.#postponed.get(domain);
+    deps.domains.jobs.sharingMigrationTo = (domain) => {
+      const outgoing = this.outgoing(domain);
+      return outgoing?.sharesDisks ? outgoing.context.destination : undefined;
+    };
     deps.domains.jobs.forgetEnded = (domain) => this.#forgetEnded(domain);
     this.#restarting = new Restarting(deps);
     this.#incoming = new IncomingMigrations({
@@ -133,7 +132,7 @@ export class Migrations {
   async stop(): Promise<void> {
     this.#isStopped = true;
     this.#queue.stop();
-    for (const prelude of this.#preludes.values()) prelude.stop();
+    for (const layers of this.#sendingLayers.values()) layers.stop();
     const all = [...this.#outgoing.values(), ...this.#leaving, ...this.#incoming.all()];
     await Promise.all(all.map((migration) => migration.stop()));
   }
@@ -153,7 +152,8 @@ export class Migrations {
     const { id, name } = known;
     if (to.host === self) throw new NodeError("MIGRATION_TO_SELF", { domain: name, host: hostName });
     const record = await domains.promptly(known, () => this.#movable(id));
-    this.#refusePrelude(known);
+    const migration = this.#sendingLayers.get(id)?.place.record.migration;
+    if (migration !== undefined) throw new NodeError("MIGRATION_BUSY", { domain: name, migration });
     this.#restarting.end(record);
     const place = await this.#queue.enter(record, to, { first, options });
     this.#noteIfItFails(place);
@@ -187,7 +187,7 @@ export class Migrations {
   /** Limits the rate of the VM's migration, also of one that waits. Returns its id; undefined if there is none. */
   async limitBandwidth(domain: string, rules: readonly BandwidthRule[]): Promise<string | undefined> {
     const outgoing = this.outgoing(domain);
-    this.#preludes.get(domain)?.limitBandwidth(rules);
+    this.#sendingLayers.get(domain)?.limitBandwidth(rules);
     if (outgoing === undefined) return this.#queue.limitBandwidth(domain, rules);
     outgoing.limitBandwidth(rules);
     return outgoing.context.migration;
@@ -201,16 +201,18 @@ export class Migrations {
   /** Returns the summary of the VM's outgoing migration; undefined if it neither migrates nor waits for its turn. */
   summary(domain: string): MigrationSummary | undefined {
     const outgoing = this.outgoing(domain);
-    if (outgoing !== undefined) return outgoing.summary() ?? this.#preludes.get(domain)?.summary();
+    if (outgoing !== undefined) return outgoing.summary() ?? this.#sendingLayers.get(domain)?.summary();
     return (
-      this.#preludes.get(domain)?.summary() ?? this.#queue.summary(domain) ?? this.#restarting.summary(domain)
+      this.#sendingLayers.get(domain)?.summary() ??
+      this.#queue.summary(domain) ??
+      this.#restarting.summary(domain)
     );
   }
 
   /** VMs that are leaving this host or wait for their turn to leave. */
   get moving(): readonly string[] {
     const begun = [...this.#outgoing.keys()].filter((domain) => this.outgoing(domain) !== undefined);
-    return [...new Set([...begun, ...this.#preludes.keys(), ...this.#queue.domains])];
+    return [...new Set([...begun, ...this.#sendingLayers.keys(), ...this.#queue.domains])];
   }
 
   incoming(domain: string): ReturnType<IncomingMigrations["state"]> {
@@ -222,7 +224,7 @@ export class Migrations {
    * longer begin.
    */
   async recheck(domain: string): Promise<void> {
-    const waiting = this.#queue.placeOf(domain) ?? this.#preludes.get(domain);
+    const waiting = this.#queue.placeOf(domain) ?? this.#sendingLayers.get(domain);
     const obstacle = waiting && (await this.#obstacle(waiting.place));
     if (obstacle !== undefined) await this.#queue.takeOff(domain, () => obstacle);
   }
@@ -330,41 +332,13 @@ export class Migrations {
   /** Begins the migration whose turn has come. Throws the error for its caller if it cannot begin. */
   async #begin(place: MigrationPlace): Promise<void> {
     const hook = new PreMigrate(this.#deps, place);
-    await this.#sendAndStart(place, hook).catch((error: unknown) => {
+    try {
+      await this.#deps.network.refuse(place.record.destination);
+      await this.#start(place, { hook, layers: await this.#sendLayers(place, hook) });
+    } catch (error) {
       hook.failed(error);
       throw error;
-    });
-  }
-
-  async #sendAndStart(place: MigrationPlace, hook: PreMigrate): Promise<void> {
-    const { domain, destination } = place.record;
-    await this.#deps.network.refuse(destination);
-    const layers = await this.#sendLayers(place, hook);
-    const point = new PointFirst(this.#deps, place);
-    if (!(await point.isWorthwhile())) return this.#start(place, { hook, layers });
-    // Another request for this VM may have got here first.
-    this.#refusePrelude({ id: domain, name: place.names.domain });
-    this.#preludes.set(domain, point);
-    try {
-      if (this.#isStopped) point.stop();
-      if (place.record.bandwidth !== undefined) point.limitBandwidth(place.record.bandwidth);
-      const obstacle = place.offWith ?? (await this.#obstacle(place));
-      if (obstacle !== undefined) throw obstacle;
-      await hook.ask();
-      await point.send(() => this.#queue.look());
-      await this.#start(place, { hook, layers, point });
-    } finally {
-      if (this.#preludes.get(domain) === point) this.#preludes.delete(domain);
     }
-  }
-
-  /** Throws MIGRATION_BUSY while a migration of the VM sends layers or a point. */
-  #refusePrelude({ id, name }: Pick<DomainRecord, "id" | "name">): void {
-    const prelude = this.#preludes.get(id);
-    // `cancel` returns before the point has ended. The next point waits for that.
-    if (prelude === undefined || (prelude instanceof PointFirst && prelude.place.offWith !== undefined))
-      return;
-    throw new NodeError("MIGRATION_BUSY", { domain: name, migration: prelude.place.record.migration });
   }
 
   /** Starts the migration's state machine. */
@@ -377,10 +351,8 @@ export class Migrations {
       return this.#depart(place, await this.#movable(domain), sent);
     };
     const outgoing = await domains.jobs.run({ id: domain, name: place.names.domain }, "switch", async () => {
-      // Wait until the guest's file systems are thawed: the destination would not know that it has to thaw them.
       if (await freezer.isThawedSoon(domain)) return depart();
-      const reason = "its guest agent has not confirmed the thaw of its file systems after --quiesce";
-      throw new NodeError("MIGRATION_FAILED", { domain: place.names.domain, host, reason });
+      throw new NodeError("MIGRATION_FAILED", { domain: place.names.domain, host, reason: NOT_THAWED });
     });
     const stopListening = outgoing.onProgress(() => place.tell());
     void outgoing.settled.then((outcome) => {
@@ -397,7 +369,7 @@ export class Migrations {
     const { domain } = place.record;
     if (layersOf((await metadata.domains.get(domain)) ?? { config: "" }).length === 0) return undefined;
     const layers = new LayersFirst(this.#deps, place);
-    this.#preludes.set(domain, layers);
+    this.#sendingLayers.set(domain, layers);
     try {
       const obstacle = await this.#obstacle(place);
       if (obstacle !== undefined) throw obstacle;
@@ -407,14 +379,14 @@ export class Migrations {
       await layers.send(record, () => this.#queue.look());
       return layers;
     } finally {
-      this.#preludes.delete(domain);
+      this.#sendingLayers.delete(domain);
     }
   }
 
   async #depart(
     place: MigrationPlace,
     domain: DomainRecord,
-    { hook, layers, point }: SentFirst,
+    { hook, layers }: SentFirst,
   ): Promise<OutgoingMigration> {
     const { domains, metadata, self } = this.#deps;
     const { migration, destination } = place.record;
@@ -443,7 +415,6 @@ export class Migrations {
     );
     outgoing.mayDropPoints = dropPoints === 1;
     outgoing.layersSent = layers?.report;
-    outgoing.pointFirst = point;
     outgoing.pause = pauseSettingsIn(options);
     if (place.record.bandwidth !== undefined) outgoing.limitBandwidth(place.record.bandwidth);
     this.#outgoing.set(domain.id, outgoing);

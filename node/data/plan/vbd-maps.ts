@@ -100,7 +100,7 @@ export class VbdMaps {
     };
   }
 
-  /** During a migration, our own logs have all of the VM's writes. Otherwise, ask the hypervisor for them. */
+  /** A migration keeps our own logs of the VM's writes up to date. Otherwise, ask the hypervisor for them. */
   async #writesOf(record: DomainRecord): ReturnType<HostDomains["writesOf"]> {
     const { domains, migrations } = this.#deps;
     const attachment = domains.vbds.attachment(record.id);

@@ -9,7 +9,7 @@
 import { randomUUID } from "node:crypto";
 import { BlockBitmap } from "../../../protocol/block-bitmap.ts";
 import { BLOCKS_PER_MESSAGE_MAX, POINTS_PROTOCOL, PROTOCOL_VERSION } from "../../../protocol/limits.ts";
-import type { Choice, Schedule, SyncChoice } from "../../../protocol/messages.ts";
+import type { Choice, Schedule } from "../../../protocol/messages.ts";
 import { HOLE_BLOCKS_MAX, type Point, stateAt } from "../../../protocol/points/messages.ts";
 import { BLOCK_SIZE_BYTES, blockCountOf } from "../../../protocol/units.ts";
 import type { BlockStore } from "../../../storage/blocks/block-store.ts";
@@ -33,14 +33,12 @@ import { bytesOf } from "../transfer/block-sets.ts";
 import { codec } from "../transfer/codec.ts";
 import { BulkConnection, type BulkDeps } from "../transfer/connection.ts";
 import type { CopyTarget } from "../transfer/copy.ts";
-import { lengthOf } from "../transfer/outbox.ts";
 import { Packer } from "../transfer/packing/packer.ts";
 import type { RateLimiter } from "../transfer/rate-limiter.ts";
 import type { ReadGuard } from "../transfer/read-guard.ts";
 import type { LackingCopies, LackingCopy } from "./lacking-copies.ts";
 import { compareDisk } from "./point-comparison.ts";
 import { PointTalk } from "./point-talk.ts";
-import type { PointTally } from "./point-tally.ts";
 import {
   type Accepted,
   type DifferencesRequest,
@@ -67,8 +65,6 @@ export type FirstAnswer = { accepted: Accepted; domain: DomainRecord };
 /** The recovery point to send, and its receiver. */
 export type PointRequest = DifferencesRequest & {
   limiter: RateLimiter;
-  /** Set if a migration begins with this point. */
-  tally?: PointTally;
   /** All schedules of the VM, for the other host to know. */
   schedules?: readonly Schedule[];
   choices?: readonly Choice[];
@@ -96,8 +92,6 @@ type Source = {
  */
 const SNAPSHOT_BYTES_MAX = 2 * 2 ** 30;
 const SHIPMENTS_MAX = 16;
-/** A migration's messages have at least this many blocks, as in pre-copy: shorter ones compress badly. */
-const MIGRATION_BLOCKS_MIN = 16;
 
 /** `bytesPerSecond` is undefined until this many bytes were sent. */
 const MEASURED_BYTES_MIN = 256 << 10;
@@ -165,7 +159,7 @@ export class OutgoingPoint {
     copies: LackingCopies,
     nextNumber: () => Promise<number>,
   ): Promise<{ point: Point; state: string }> {
-    const { domain, protection, schedules, choices, quiesce, tally } = this.#request;
+    const { domain, protection, schedules, choices, quiesce } = this.#request;
     const { host } = protection;
     const { generation } = domain;
     return this.#connected(async (talk, accepted, { allocate }) => {
@@ -181,7 +175,6 @@ export class OutgoingPoint {
         const source = { copies, reader, stores, guard };
         const lacking = lacks.of(host, accepted.session) ?? (await this.#findLacking(talk, source, accepted));
         this.#lacking = lacking;
-        if (tally) tally.method ??= methodOf(lacking, accepted);
         await this.#compare(talk, source, lacking);
         this.#request.firstAnswers?.delete(host);
         const point = { generation, number: 0, atMs: 0 };
@@ -218,22 +211,16 @@ export class OutgoingPoint {
     work: (talk: PointTalk, accepted: Accepted, bulk: BulkConnection) => Promise<T>,
   ): Promise<T> {
     const { domains, addressOf, clock, cores } = this.#deps;
-    const { domain, protection, limiter, firstAnswers, tally } = this.#request;
+    const { domain, protection, limiter, firstAnswers } = this.#request;
     const { signal } = this.#ended;
     const bulk = await BulkConnection.dial(this.#deps, await addressOf(protection.host), signal);
-    tally?.connected(bulk);
     try {
       const transfer = { limiter, leftBytes: () => this.leftBytes ?? 0 };
       const channel = bulk.sending(await bulk.open(POINTS_PROTOCOL, signal), transfer);
       const packer = new Packer({ clock, cores, limiter, codec });
       const talk = new PointTalk(channel, {
         vbdSizesBytes: domain.vbds.map(({ sizeBytes }) => sizeBytes),
-        pack: async (frame) => {
-          const packed = await packer.pack(frame, bulk);
-          // A migration's limit counts the bytes after compression.
-          if (tally) await untilAborted(Promise.resolve(limiter.take(lengthOf(packed))), signal);
-          return packed;
-        },
+        pack: (frame) => packer.pack(frame, bulk),
         hasLanes: () => bulk.lanes.hasLanes,
         peerHas: (abilities) => packer.peerHas(abilities),
       });
@@ -307,7 +294,6 @@ export class OutgoingPoint {
       domain,
       protection: { host },
       limiter,
-      tally,
     } = this.#request;
     this.#deps.log.info("a replica is compared", { domain: domain.id, peer: host, ...this.comparison });
     const guard = this.#deps.guardComparison?.({
@@ -317,8 +303,7 @@ export class OutgoingPoint {
       written: () => copies.generation.written(),
       refuseChanged: copies.disks.isRunning ? undefined : () => copies.disks.refuseChanged(),
     });
-    const deps = { talk, limiter, guard, onRead: tally?.compared, signal: this.#ended.signal };
-    if (tally) tally.isComparing = true;
+    const deps = { talk, limiter, guard, signal: this.#ended.signal };
     try {
       for (const [vbd, unsure] of lacking.unsure.blocks.entries()) {
         // The disk may have grown since the other host was told its size.
@@ -329,19 +314,18 @@ export class OutgoingPoint {
       await guard?.close();
     }
     lacking.unsure = undefined;
-    if (tally) tally.isComparing = false;
     await reader?.harvest();
   }
 
   /** Returns the other host as the target of a copy. */
   #targetOf(talk: PointTalk): CopyTarget {
-    const { domain, limiter, tally } = this.#request;
+    const { limiter } = this.#request;
     const { clock, faults } = this.#deps;
     const meter = { bytes: 0, fromMs: Infinity, untilMs: 0 };
     this.#sent = meter;
     return {
       piecesAtOnce: SHIPMENTS_MAX,
-      blocksMax: () => Math.max(tally ? MIGRATION_BLOCKS_MIN : 1, limiter.pieceBytesMax / BLOCK_SIZE_BYTES),
+      blocksMax: () => Math.max(1, limiter.pieceBytesMax / BLOCK_SIZE_BYTES),
       holeBlocksMax: HOLE_BLOCKS_MAX,
       beforeRead: () => {
         this.#ended.signal.throwIfAborted();
@@ -349,32 +333,17 @@ export class OutgoingPoint {
         return faults.point("source-point-sending");
       },
       // `end` must interrupt this wait, which can be long with a low rate limit.
-      beforeWrite: (bytes) =>
-        untilAborted(Promise.resolve(tally ? undefined : limiter.take(bytes)), this.#ended.signal),
+      beforeWrite: (bytes) => untilAborted(Promise.resolve(limiter.take(bytes)), this.#ended.signal),
       write: async (vbd, piece) => {
         const ticket = ++this.#ticket;
         const [run] = piece.zeroes;
         if (run !== undefined && run.count > BLOCKS_PER_MESSAGE_MAX)
           return talk.blocks({ type: "hole", ticket, vbd, run });
         const { length } = piece.data;
-        await talk
-          .blocks({ type: "blocks", ticket, purpose: "precopy", vbd, ...piece })
-          .catch((error: unknown) => {
-            if (tally) tally.hasLostBlocks = true;
-            throw error;
-          });
-        tally?.stored({ vbd, blockCount: blockCountOf(domain.vbds[vbd]!.sizeBytes) }, piece, length);
+        await talk.blocks({ type: "blocks", ticket, purpose: "precopy", vbd, ...piece });
         meter.bytes += length;
         meter.untilMs = clock.nowMs();
       },
     };
   }
-}
-
-/** Names the way in which the lacking blocks were found, as a migration's report does. */
-function methodOf({ unsure }: LackingCopy, { copies }: Accepted): SyncChoice {
-  if (copies.some(({ kind }) => kind === "none"))
-    return { rung: "allocated", reason: "no replica at the destination" };
-  if (unsure !== undefined) return { rung: "hashes", reason: unsure.reason };
-  return { rung: "bitmaps", reason: "replica at the destination, blocks written since" };
 }

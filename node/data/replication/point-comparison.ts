@@ -22,7 +22,6 @@ export type ComparisonDeps = {
   /** Limits the digests on the link, not the reads. */
   limiter: RateLimiter;
   guard: ComparisonGuard | undefined;
-  onRead?: ((bytes: number) => void) | undefined;
   signal: AbortSignal;
 };
 
@@ -108,14 +107,14 @@ function blocksRequest(unsure: BlockBitmap, start: number, end: number): HashReq
 }
 
 async function differingOf(
-  { talk, limiter, guard, onRead, signal }: ComparisonDeps,
+  { talk, limiter, guard, signal }: ComparisonDeps,
   { vbd, store, unsure }: ComparedDisk,
   request: HashRequest,
 ): Promise<number[]> {
   await untilAborted(Promise.resolve(limiter.take(request.count * DIGEST_SIZE_BYTES)), signal);
   const [theirs, ours] = await Promise.all([
     talk.hashes({ type: "ask-hashes", vbd, ...request }),
-    digestsOf(store, request, { onRead, signal }),
+    digestsOf(store, request, { signal }),
   ]);
   const found = differingDigests(ours, theirs, request.start);
   const differing = request.level === "block" ? found.filter((block) => unsure.has(block)) : found;

@@ -39,7 +39,6 @@ import {
   isScheduled,
   isTooOldForFailover,
   lookOf,
-  type MigrationPoint,
   problemOf,
   type Schedule,
   type ScheduledRecord,
@@ -63,7 +62,6 @@ export type CopyAhead = {
   host: string;
   name: string;
   ended?: AbortSignal;
-  migration?: MigrationPoint;
   leftBytes?(): number | undefined;
 };
 
@@ -249,24 +247,20 @@ export class Replication {
    * PROTECTION_REFUSED, and like `Jobs.run`.
    */
   async copyAhead(query: string, copy: CopyAhead): Promise<void> {
-    const { host, name, ended, migration } = copy;
+    const { host, name, ended } = copy;
     const { domains } = this.#deps;
     const domain = await domains.mine(query);
     const { id } = domain;
     await this.#load(id);
     for (const job of domains.jobs.list(["point"], id)) {
       if (job.host !== host) continue;
-      // A scheduled point may have a far lower bandwidth limit than the migration. What it has sent stays.
-      const finished = migration ? job.end(JOBS.migration.says) : job.finished;
-      await (ended ? untilAborted(finished, ended) : finished);
+      await (ended ? untilAborted(job.finished, ended) : job.finished);
     }
     const reason = await domains.jobs.run({ id, name: domain.name, host }, "point", async ({ signal }) => {
       const schedule = this.#schedules.get(id)?.get(host) ?? (await this.#once(id, host));
       copy.leftBytes = () =>
         schedule.sending?.leftBytes ?? schedule.sending?.comparison?.leftBytes ?? schedule.layerBytesLeft;
-      schedule.migration = migration;
       await this.#attempt(schedule, ended ? AbortSignal.any([signal, ended]) : signal);
-      schedule.migration = undefined;
       return schedule.problem;
     });
     const remedy = `${toType`sojourn plan ${domain.name}`} says which hosts would take the VM`;
@@ -609,7 +603,6 @@ export class Replication {
       domain,
       protection,
       limiter,
-      ...schedule.migration,
       ...(await this.terms(domain)),
       quiesce: more.quiesce === true,
       firstAnswers: this.#sources.firstAnswers(domain.id),

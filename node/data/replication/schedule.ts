@@ -12,22 +12,16 @@ import type { RateLimiter } from "../transfer/rate-limiter.ts";
 import type { LackingCopies } from "./lacking-copies.ts";
 import type { OutgoingPoint } from "./outgoing-point.ts";
 import { PointRefused } from "./point-talk.ts";
-import type { PointTally } from "./point-tally.ts";
 
 /** The number of refusals in a row that count as temporary: the other host may be busy with the replica. */
 const PASSING_REFUSALS_MAX = 2;
 
 export type ScheduledRecord = ReplicationRecord & { everyMs: number };
 
-/** The bandwidth limit and the figures of a migration that begins with a point. */
-export type MigrationPoint = { limiter: RateLimiter; tally: PointTally };
-
 export type Schedule = {
   record: ScheduledRecord;
   more: Pick<ToldSchedule, "keep" | "quiesce">;
   limiter: RateLimiter;
-  /** Set while a migration begins with this schedule's point. */
-  migration?: MigrationPoint | undefined;
   sending?: OutgoingPoint | undefined;
   /** When the next recovery point is due. */
   dueAtMs: number;

@@ -15,6 +15,8 @@ export type DirectHosts = Pick<DataHosts, "alpha" | "beta" | "gamma"> & {
   attachment: Attachment;
   /** Begins a write of random bytes. */
   write(block: number, count?: number): void;
+  /** Starts alpha's daemon after it was stopped or killed. */
+  startAlpha(): Promise<void>;
   /** Makes the next point send passes while more blocks than this are left. */
   leaveAtMost(blocks: number): void;
 };
@@ -23,20 +25,27 @@ export type DirectHosts = Pick<DataHosts, "alpha" | "beta" | "gamma"> & {
 export async function startDirectHosts({
   tracker = "qemu",
   hasArrived = false,
+  vbds,
   ...options
-}: HostsOptions & { tracker?: TrackerKind; hasArrived?: boolean } = {}): Promise<DirectHosts> {
+}: HostsOptions & {
+  tracker?: TrackerKind;
+  hasArrived?: boolean;
+  vbds?: { name: string; sizeBytes: number }[];
+} = {}): Promise<DirectHosts> {
   const { alpha, beta, gamma } = await startHosts(options);
-  const id = await (hasArrived ? gamma : alpha).create();
+  const id = await (hasArrived ? gamma : alpha).create(vbds && { vbds });
   if (hasArrived) {
     await gamma.write(id, { block: 0, count: 16, byte: 1 });
     await gamma.migrate(id, alpha);
   }
   const guest = new DirectGuest(tracker);
+  const startAlpha = (): Promise<void> =>
+    alpha.start({
+      attach: (domain, disks) =>
+        domain.id === id ? guest.attach({ ...disks, log: NO_LOG }, () => true) : NbdAttachment.open(disks),
+    });
   await alpha.stop();
-  await alpha.start({
-    attach: (domain, disks) =>
-      domain.id === id ? guest.attach({ ...disks, log: NO_LOG }, () => true) : NbdAttachment.open(disks),
-  });
+  await startAlpha();
   const attachment = alpha.parts.domains.vbds.attachment(id)!;
   guest.windows = 0;
   return {
@@ -46,6 +55,7 @@ export async function startDirectHosts({
     id,
     guest,
     attachment,
+    startAlpha,
     write: (block, count = 1) =>
       guest.write(0, block * BLOCK_SIZE_BYTES, randomBytes(count * BLOCK_SIZE_BYTES)),
     leaveAtMost: (blocks) => {

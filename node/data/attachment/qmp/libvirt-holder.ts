@@ -191,6 +191,10 @@ class LibvirtHolder implements VbdHolder {
     }
   }
 
+  refuseJobs(): Promise<void> {
+    return refuseJobs(this.#qmp);
+  }
+
   async toNative(exported: ExportedVbds): Promise<void> {
     const formats = await this.#options.formats();
     const graph = await this.#withoutDetached();

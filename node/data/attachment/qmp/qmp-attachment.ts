@@ -1,6 +1,6 @@
 /**
  * The `qmp` attachment: QEMU opens the VM's files or devices itself and tracks the writes in dirty bitmaps. Only in NBD
- * mode, as during a migration, does the guest's I/O go through our exports (see windowed-attachment.ts). The bitmaps
+ * mode, as at the end of a migration, does the guest's I/O go through our exports (see windowed-attachment.ts). The bitmaps
  * are lost with the QEMU process. If it is killed outside NBD mode, its last writes are not known.
  */
 
@@ -107,8 +107,9 @@ export class QmpAttachment extends WindowedAttachment {
     await super.endWindow();
   }
 
-  async reserveForMigration(): Promise<void> {
+  async reserveForMigration({ isEarly } = { isEarly: false }): Promise<void> {
     if (this.#options.holding === undefined) return;
+    if (isEarly) return this.exclusive(async () => (await this.connect())?.refuseJobs?.());
     await this.exclusive(async () => (await this.connect())?.excludeJobs?.());
     await this.refuseBypass();
   }

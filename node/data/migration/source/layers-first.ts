@@ -3,31 +3,51 @@
 import { messageOf } from "../../../../protocol/errors.ts";
 import { isOffState } from "../../../../protocol/travelling-state.ts";
 import type { DomainRecord } from "../../../../storage/metadata/records.ts";
-import type { HopReport, MigrationSummary } from "../../../contract/api.ts";
+import type { BandwidthRule, HopReport, MigrationSummary } from "../../../contract/api.ts";
 import { NodeError } from "../../../errors/errors.ts";
 import { wordsOf } from "../../../errors/peer-words.ts";
 import { dataBytesOf } from "../../../hypervisors/kernel/data-bytes.ts";
+import type { DataDeps } from "../../deps.ts";
 import type { HostDomains } from "../../domains/host-domains.ts";
 import { type LayerProgress, type OutgoingLayersDeps, sendLayers } from "../../layers/outgoing-layers.ts";
+import { RateLimiter } from "../../transfer/rate-limiter.ts";
 import type { MigrationPlace } from "../migration-place.ts";
-import { Prelude, type PreludeDeps } from "./prelude.ts";
 
-export type LayersFirstDeps = OutgoingLayersDeps & PreludeDeps & { domains: HostDomains };
+export type LayersFirstDeps = OutgoingLayersDeps &
+  DataDeps<"hostName" | "clock"> & {
+    domains: HostDomains;
+    link: { bandwidthMaxBytesPerSecond?: number | undefined };
+  };
 
 const PROGRESS_EVERY_MS = 250;
 
-export class LayersFirst extends Prelude {
+export class LayersFirst {
+  readonly place: MigrationPlace;
   /** What was sent, for the migration's report; undefined if the destination had all layers. */
   report: HopReport["layers"];
   readonly #deps: LayersFirstDeps;
   readonly #beganMs: number;
+  readonly #limiter: RateLimiter;
   #progress: LayerProgress | undefined;
   #toldMs = 0;
 
   constructor(deps: LayersFirstDeps, place: MigrationPlace) {
-    super(deps, place);
+    this.place = place;
     this.#deps = deps;
     this.#beganMs = deps.clock.nowMs();
+    const { bandwidthMaxBytesPerSecond: bytesPerSecond } = deps.link;
+    const rules = place.record.bandwidth ?? (bytesPerSecond === undefined ? [] : [{ bytesPerSecond }]);
+    this.#limiter = new RateLimiter(deps.clock, rules);
+  }
+
+  /** Call this when the daemon stops. The next migration goes on where this one has ended. */
+  stop(): void {
+    const facts = { domain: this.place.names.domain, host: this.#deps.hostName };
+    this.place.takeOff(new NodeError("MIGRATION_FAILED", { ...facts, reason: "the daemon was stopped" }));
+  }
+
+  limitBandwidth(rules: readonly BandwidthRule[]): void {
+    this.#limiter.change(rules);
   }
 
   /**
@@ -43,7 +63,7 @@ export class LayersFirst extends Prelude {
       domain: domains.describe(record),
       host: place.record.destination,
       signal: place.signal,
-      limiter: this.limiter,
+      limiter: this.#limiter,
       migration: {
         generation: record.generation,
         bytesNeeded: await dataBytesOf(files),
@@ -67,7 +87,13 @@ export class LayersFirst extends Prelude {
     const { totalBytes = 0, doneBytes = 0, sentBytes = 0, isConnected = false } = this.#progress ?? {};
     const seconds = (this.#deps.clock.nowMs() - this.#beganMs) / 1000;
     return {
-      ...this.emptySummary(),
+      migration: this.place.record.migration,
+      fromName: this.#deps.hostName,
+      toName: this.place.names.to,
+      iteration: 0,
+      memoryBytes: 0,
+      remainingBlocks: 0,
+      dirtyRateBytesPerSecond: 0,
       phase: totalBytes === 0 ? "negotiating" : "layers",
       connected: isConnected,
       sentBytes: doneBytes,

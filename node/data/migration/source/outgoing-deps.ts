@@ -14,6 +14,7 @@ import type { KeptMemory } from "../../domains/copies/kept-memory.ts";
 import type { HostDomains } from "../../domains/host-domains.ts";
 import type { Forecasts } from "../../forecast/forecasts.ts";
 import type { Hooks } from "../../hooks/hooks.ts";
+import type { Freezer } from "../../quiesce/freezer.ts";
 import type { Replication } from "../../replication/replication.ts";
 import type { GuardDeps } from "../../transfer/block-reader.ts";
 import type { HostLanes } from "../../transfer/lanes/host-lanes.ts";
@@ -43,6 +44,7 @@ export type OutgoingDeps = DataDeps<
   >;
   link: Omit<SourceOptions, "address" | "limiter"> & { bandwidthMaxBytesPerSecond?: number };
   hooks: Hooks;
+  freezer: Pick<Freezer, "isThawedSoon">;
   guardComparison: NonNullable<GuardDeps["guardComparison"]>;
   guardReads: NonNullable<ReadGuardDeps["guardReads"]>;
   replication: Pick<

@@ -33,7 +33,6 @@ import { reasonOf } from "../session.ts";
 import { HandoverRecords } from "./handover-records.ts";
 import type { Names, Outcome } from "./outcome.ts";
 import type { OutgoingDeps, SharedTurns } from "./outgoing-deps.ts";
-import type { PointFirst } from "./point-first.ts";
 import type { PreMigrate } from "./pre-migrate.ts";
 import type { Resting } from "./source-deps.ts";
 import { SourceDriver } from "./source-driver.ts";
@@ -42,14 +41,14 @@ import type { ReplicationAccess } from "./travelling-replication.ts";
 import { isUndecided, isUnheard, TurnTaking } from "./turn-taking.ts";
 
 const PROGRESS_EVERY_MS = 250;
+/** The destination would not know that it has to thaw them. */
+export const NOT_THAWED = "its guest agent has not confirmed the thaw of its file systems after --quiesce";
 
 export class OutgoingMigration {
   /** Set this before `start` if the destination may delete its older recovery points. */
   mayDropPoints = false;
   /** Set this before `start` if layers were sent for this migration. */
   layersSent: HopReport["layers"];
-  /** Set this before `start` if the migration began with a point. */
-  pointFirst: PointFirst | undefined;
   /** Set this before `start`: the options of this migration that replace the host's settings. */
   pause: Partial<PauseSettings> = {};
   readonly context: SourceContext;
@@ -156,6 +155,11 @@ export class OutgoingMigration {
     return isUndecided(this.state);
   }
 
+  /** True while the guest uses its own disks, so that other jobs may read them too. */
+  get sharesDisks(): boolean {
+    return this.#driver?.rounds.areShared === true;
+  }
+
   /** True while the migration waits for its destination and uses nothing of this host. */
   get isResting(): boolean {
     return this.#turn.isResting;
@@ -228,7 +232,8 @@ export class OutgoingMigration {
     if (this.#initial.phase !== "negotiating") await this.#foretold.resume();
     const files = this.#initial.phase === "negotiating" ? await domains.vbds.filesOf(this.#domain) : [];
     const hasQcow2 = files.some(({ isQcow2 }) => isQcow2);
-    const driver = new SourceDriver(
+    const reading = { domain: this.#domain, host: context.destination };
+    const driver: SourceDriver = new SourceDriver(
       this.#initial,
       hasQcow2 ? { ...context, firstBlocks: openingBlocks(files, { isExact: false }) } : context,
       {
@@ -253,14 +258,16 @@ export class OutgoingMigration {
         },
         isOff: this.isOff,
         guard: this.#deps.guardComparison({
-          domain: this.#domain,
-          host: context.destination,
+          ...reading,
           written: () => attachment.written(),
+          reader: {
+            harvest: () => driver.rounds.harvest(),
+            takeOver: async () => void (await driver.rounds.switchOver()),
+          },
           refuseChanged: attachment instanceof RestingAttachment ? attachment.refuseChanged : undefined,
         }),
         reads: this.#deps.guardReads({
-          domain: this.#domain,
-          host: context.destination,
+          ...reading,
           // A read may outlast the rounds, and the guest may use its disks directly then.
           written: (vbd) => (this.isOff || attachment.roundOf(vbd) ? attachment.writtenOf?.(vbd) : undefined),
           refuseChanged: async () =>
@@ -268,6 +275,11 @@ export class OutgoingMigration {
               ? attachment.refuseChanged()
               : attachment.refuseOutdated?.(),
         }),
+        directReads: this.#deps.guardReads({ ...reading, written: (vbd) => attachment.writtenOf?.(vbd) }),
+        endReaders: () => domains.jobs.endForMigration(context.domain.id),
+        refuseFrozen: async () => {
+          if (!(await this.#deps.freezer.isThawedSoon(context.domain.id))) throw new Error(NOT_THAWED);
+        },
         openingBlocks: hasQcow2 ? () => openingBlocks(files, { isExact: true }) : undefined,
         resting: this.isOff ? await this.#restingDomain() : undefined,
         persist: (record) => this.#records.persist(record),
@@ -400,7 +412,7 @@ export class OutgoingMigration {
   summary(): MigrationSummary | undefined {
     const progress = this.#driver?.meter.progress(this.state);
     if (progress === undefined) return undefined;
-    const summary = {
+    return {
       ...progress,
       ...this.#driver?.memory.progress(),
       ...this.#foretold.progress(this.state),
@@ -408,15 +420,10 @@ export class OutgoingMigration {
       fromName: this.#deps.hostName,
       toName: this.#to,
     };
-    return this.pointFirst?.inSummary(summary) ?? summary;
   }
 
   /** What the migration has sent so far. Call it only after `start`. */
   figures(): SourceFigures {
-    return this.pointFirst?.inFigures(this.#ownFigures()) ?? this.#ownFigures();
-  }
-
-  #ownFigures(): SourceFigures {
     return { ...this.#driver!.meter.report(), ...this.#driver!.memory.report() };
   }
 
@@ -554,24 +561,23 @@ export class OutgoingMigration {
 
   async #completed(): Promise<void> {
     const { context } = this;
-    const own: HopReport = {
+    const report: HopReport = {
       migration: context.migration,
       domain: context.domain.name,
       from: this.#deps.hostName,
       to: this.#to,
       generation: context.generation + 1,
-      ...this.#ownFigures(),
+      ...this.figures(),
       ...(this.isOff && { wasOff: true }),
       ...(this.layersSent && { layers: this.layersSent }),
       ...this.#driver!.protection.report(),
       ...this.#foretold.inReport,
     };
-    const report = this.pointFirst?.inFigures(own) ?? own;
     this.#settle.resolve({ kind: "completed", report, whyGuestLost: this.#driver!.whyGuestLost });
     if (this.#isInHistory) return;
     this.#isInHistory = true;
     void this.#deps.hooks.run("post-migrate", this.#facts());
-    void this.#foretold.ended(own);
+    void this.#foretold.ended(report);
     const { metadata, self, clock } = this.#deps;
     await metadata.history.add(
       {

@@ -1,4 +1,4 @@
-/** Asks the operator's hook whether a migration may begin. That comes before its layers, its point and its pre-copy. */
+/** Asks the operator's hook whether a migration may begin. That comes before its layers and its pre-copy. */
 
 import { messageOf } from "../../../../protocol/errors.ts";
 import { NodeError } from "../../../errors/errors.ts";

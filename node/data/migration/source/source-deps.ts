@@ -51,6 +51,12 @@ export type SourceDeps = DataDeps<"clock" | "log" | "faults"> & {
   guard?: ComparisonGuard | undefined;
   /** Checks the blocks that are read to be sent. The driver closes it. */
   reads?: ReadGuard | undefined;
+  /** The same while the guest uses its own disks. It only withholds blocks, because the latest writes look like damage. */
+  directReads?: ReadGuard | undefined;
+  /** Ends the other jobs that read the disks. */
+  endReaders?(): Promise<void>;
+  /** Rejects if such a job has left the guest's file systems frozen. */
+  refuseFrozen?(): Promise<void>;
   /**
    * For a VM with qcow2 images: returns the blocks that QEMU reads when it opens them. Call it after
    * `Attachment.fence`.

@@ -4,6 +4,7 @@
  * `destination-link.ts`, and the VM's memory, with its freeze, in `memory-copy.ts`.
  */
 
+import { BlockBitmap } from "../../../../protocol/block-bitmap.ts";
 import { countOf } from "../../../../protocol/block-sender.ts";
 import { messageOf, ProtocolError, toError } from "../../../../protocol/errors.ts";
 import { BLOCKS_PER_MESSAGE_MAX } from "../../../../protocol/limits.ts";
@@ -16,10 +17,17 @@ import type {
   SourceState,
 } from "../../../../protocol/source.ts";
 import { hasEnded, isBeforeHandover, step } from "../../../../protocol/source.ts";
-import { BLOCK_SIZE_BYTES, type BlockRun, blockCountOf } from "../../../../protocol/units.ts";
+import { BLOCK_SIZE_BYTES, blockCountOf } from "../../../../protocol/units.ts";
 import type { BlockStore } from "../../../../storage/blocks/block-store.ts";
 import { allocatedNonZeroBlocks } from "../../../../storage/blocks/digests.ts";
-import { asRegions, asSparse, compareDigests, readBlocks } from "../../transfer/block-reader.ts";
+import { overridden } from "../../../system/overridden.ts";
+import {
+  asRegions,
+  asSparse,
+  compareDigests,
+  type Readable,
+  readBlocks,
+} from "../../transfer/block-reader.ts";
 import { splitRuns } from "../../transfer/block-runs.ts";
 import { codec } from "../../transfer/codec.ts";
 import { Packer } from "../../transfer/packing/packer.ts";
@@ -31,6 +39,7 @@ import type { Copying } from "./bottleneck.ts";
 import { CarriedBlocks } from "./carried-blocks.ts";
 import { DamagedBlocks } from "./damaged-blocks.ts";
 import { DestinationLink } from "./destination-link.ts";
+import { DiskRounds } from "./disk-rounds.ts";
 import { LastWrites } from "./last-writes.ts";
 import { MemoryCopy } from "./memory-copy.ts";
 import { Offers } from "./offers.ts";
@@ -45,12 +54,16 @@ import { wideWindow } from "./wide-window.ts";
 const MESSAGE_BLOCKS_MIN = 16;
 const PLAN_EVERY_MS = 1000;
 
+type BlocksRequest = Parameters<typeof readBlocks>[1];
+type Blocks = Awaited<ReturnType<typeof readBlocks>>;
+
 export class SourceDriver {
   /** Set if the destination says that the guest has ended there after the handover. */
   whyGuestLost: string | undefined;
   readonly context: SourceContext;
   readonly meter: SourceMeter;
   readonly protection: TravellingReplication;
+  readonly rounds: DiskRounds;
   readonly #deps: SourceDeps;
   readonly #machine: MachineDriver<SourceState, SourceEvent, SourceEffect>;
   readonly #link: DestinationLink;
@@ -73,6 +86,9 @@ export class SourceDriver {
   constructor(initial: SourceState, context: SourceContext, deps: SourceDeps, options: SourceOptions) {
     this.context = context;
     this.#deps = deps;
+    this.rounds = new DiskRounds(deps);
+    // Only our export can slow the guest's writes.
+    if (initial.phase === "negotiating" && !context.writeSlowdownMax) this.rounds.prepare();
     this.#damaged = new DamagedBlocks(context.domain.vbds);
     for (const blocks of deps.guard?.undecided() ?? [])
       this.#damaged.reported({ type: "damaged", ...blocks });
@@ -156,7 +172,9 @@ export class SourceDriver {
       linkBytesPerSecond: this.#link.pace?.bytesPerSecond,
     });
     this.#limiter.plan(plan.bytesPerSecond);
-    this.#writeSlowdown = plan.writeSlowdown;
+    this.#writeSlowdown = this.rounds.isDirect ? 0 : plan.writeSlowdown;
+    if (plan.writeSlowdown > 0 && this.rounds.areShared)
+      this.#machine.later(() => this.rounds.switchOver().then(() => undefined));
   }
 
   get memory(): Pick<MemoryCopy, "tooBusy" | "progress" | "report"> {
@@ -199,6 +217,7 @@ export class SourceDriver {
     await this.#closeGuards();
     await this.#link.stop();
     await this.#machine.stop();
+    await this.rounds.close();
     await this.#memory.stop();
   }
 
@@ -246,17 +265,21 @@ export class SourceDriver {
       case "start-tracking":
         return this.#startTracking(effect.attempt);
       case "stop-tracking":
-        return attachment.stopRounds();
+        return this.rounds.stop();
       case "throttle-writes":
         log.info("writes slowed", { migration: this.context.migration, share: effect.share });
         this.meter.throttled(effect.share);
         return attachment.throttleWrites?.(effect.share);
       case "collect-dirty":
-        return this.#collectDirty(effect.attempt);
+        if (!this.rounds.isDirect) return this.#takeRound(effect.attempt);
+        return this.#roundAfter(effect.attempt, () => this.rounds.harvest(effect));
+      case "switch-disks":
+        return this.#switchDisks(effect.attempt);
       case "scan-allocated":
         return machine.later(async () => {
-          const store = attachment.store(effect.vbd);
-          const blocks = await allocatedNonZeroBlocks(this.#deps.reads?.searched(effect.vbd, store) ?? store);
+          const store = this.rounds.store(effect.vbd);
+          const guard = this.rounds.isDirect ? this.#deps.directReads : this.#deps.reads;
+          const blocks = await allocatedNonZeroBlocks(guard?.searched(effect.vbd, store) ?? store);
           return { type: "allocated", attempt: effect.attempt, vbd: effect.vbd, blocks };
         });
       case "compare-digests":
@@ -265,7 +288,7 @@ export class SourceDriver {
           () => !this.#left.signal.aborted,
         );
       case "begin-memory":
-        return machine.later(() => memory.begin(effect.attempt));
+        return machine.later(() => this.#beginMemory(effect.attempt));
       case "resume-memory":
         return machine.later(() => memory.connect(effect.attempt, effect.offset));
       case "forget-memory":
@@ -290,7 +313,7 @@ export class SourceDriver {
       case "keep-replica":
         // Wait until the frozen guest that stayed here has ended. Otherwise it could be confused with the VM, if that
         // returns.
-        await this.#remainsGone;
+        await Promise.all([this.#remainsGone, this.rounds.close()]);
         return this.#deps.keepReplica(effect.generation);
       case "drop-link":
         return this.#link.end(new Error(effect.reason));
@@ -299,21 +322,55 @@ export class SourceDriver {
 
   async #startTracking(attempt: number): Promise<void> {
     this.#damaged.restart();
-    await this.#deps.attachment.beginWindow();
-    await this.#deps.attachment.reserveForMigration?.();
-    const tracked = this.#deps.attachment.startRounds();
+    const tracked = await this.rounds.start();
+    const { isDirect } = this.rounds;
     const atMs = this.#deps.clock.nowMs();
-    const since = await this.protection.tracks(tracked.map(({ written }) => written));
+    const written = tracked.map((vbd) => vbd.written);
+    if (!isDirect) await this.protection.listLacks(written);
+    const since = await this.protection.tracks(written);
     const vbds = tracked.map((vbd, index) => ({ ...vbd, point: since?.[index] }));
-    this.#machine.post({ type: "tracking", attempt, atMs, vbds });
+    this.#machine.post({ type: "tracking", attempt, atMs, vbds, isDirect });
+  }
+
+  /** Waits only for the end of the other replicas' points: the schedules, which name those points, are sent next. */
+  async #switchDisks(attempt: number): Promise<void> {
+    const switching = this.rounds.switchOver();
+    this.#roundAfter(attempt, async () => {
+      await switching;
+      if (this.#isTrip(attempt)) await this.protection.listLacks(this.#deps.attachment.written());
+    });
+    await this.#deps.endReaders?.();
+  }
+
+  /** Answers with a round when `work` is done, unless the rounds have ended meanwhile. */
+  #roundAfter(attempt: number, work: () => Promise<void>): void {
+    const isWanted = (): boolean => this.#isTrip(attempt);
+    this.#machine.later(async () => {
+      await work();
+      if (isWanted()) this.#takeRound(attempt);
+      return undefined;
+    }, isWanted);
+  }
+
+  #isTrip(attempt: number): boolean {
+    const { state } = this;
+    return "trip" in state && state.trip?.attempt === attempt;
+  }
+
+  /** Waits for the switch: a hypervisor may close its disks by itself once it has sent the memory. */
+  async #beginMemory(attempt: number): Promise<undefined> {
+    if (this.rounds.isDirect) await this.rounds.switchOver();
+    const { state } = this;
+    const isWanted = state.phase === "memory-copy" && state.memory.attempt === attempt;
+    return isWanted ? this.#memory.begin(attempt) : undefined;
   }
 
   #tellSchedules(session: Session<DestinationMessage>): Promise<void> {
     return this.protection.tell(session);
   }
 
-  #collectDirty(attempt: number): void {
-    const blocks = this.#deps.attachment.takeRound();
+  #takeRound(attempt: number): void {
+    const blocks = this.rounds.take();
     this.protection.dirtied(blocks);
     this.#damaged.addTo(blocks);
     this.meter.dirtied(blocks);
@@ -357,7 +414,6 @@ export class SourceDriver {
   }
 
   #sendBlocks({ ticket, purpose, vbd, runs }: Extract<SourceEffect, { type: "send-blocks" }>): void {
-    const store = this.#storeOf(vbd);
     const sent = this.meter.blocksQueued(vbd, runs);
     if (purpose !== "precopy") this.#pushes.sent(ticket);
     const { session } = this.#link;
@@ -365,15 +421,19 @@ export class SourceDriver {
     session?.sendLater(
       async () => {
         await this.#deps.faults.point(purpose === "precopy" ? "source-precopy" : "source-postcopy");
-        const isCurrent = purpose === "precopy" && session === this.#link.session;
-        const due = isCurrent ? this.#withhold({ ticket, vbd, runs }) : runs;
-        if (due.length === 0) {
-          sent(due, 0);
-          return undefined;
-        }
-        const message = await this.#read(store, { ticket, purpose, vbd, runs: due });
-        if (message === undefined) return undefined;
-        sent(due, message.data.length);
+        let due = runs;
+        const withhold = (blocks: BlockBitmap | undefined): void => {
+          if (session !== this.#link.session || !blocks?.population) return;
+          const { inside, outside } = splitRuns(due, blocks);
+          if (inside.length > 0) this.#machine.post({ type: "withheld", ticket, runs: inside });
+          due = outside;
+        };
+        // The next round has to send the blocks anyway that were written since the last one.
+        if (purpose === "precopy") withhold(this.#deps.attachment.roundOf(vbd));
+        const request = { ticket, purpose, vbd, runs: due };
+        const message = due.length === 0 ? undefined : await this.#read(request, withhold);
+        sent(due, message?.data.length ?? 0);
+        if (message === undefined || due.length === 0) return undefined;
         return this.#carried.sending(this.#offers.of(message, this.#link.pace));
       },
       purpose === "pull" ? "urgent" : isMethod ? "question" : "bulk",
@@ -381,32 +441,23 @@ export class SourceDriver {
   }
 
   /**
-   * Returns the blocks of a message that are worth sending now. The others were written since the last round, so the
-   * next round has to send them anyway.
+   * Reads blocks to be sent. If this host's disk fails, ends the migration and returns undefined. `withhold` is called
+   * with the blocks that are left for the next round. Without it, they are sent both now and then.
    */
-  #withhold({
-    ticket,
-    vbd,
-    runs,
-  }: {
-    ticket: number;
-    vbd: VbdIndex;
-    runs: readonly BlockRun[];
-  }): readonly BlockRun[] {
-    const round = this.#deps.attachment.roundOf(vbd);
-    if (round === undefined || round.population === 0) return runs;
-    const { inside, outside } = splitRuns(runs, round);
-    if (inside.length > 0) this.#machine.post({ type: "withheld", ticket, runs: inside });
-    return outside;
-  }
-
-  /** Reads blocks to be sent. If this host's disk fails, ends the migration and returns undefined. */
-  async #read(
-    ...[store, request]: Parameters<typeof readBlocks>
-  ): Promise<Awaited<ReturnType<typeof readBlocks>> | undefined> {
+  async #read(request: BlocksRequest, withhold?: (blocks: BlockBitmap) => void): Promise<Blocks | undefined> {
+    const { vbd } = request;
+    const read = (store: Readable): Promise<Blocks> =>
+      readBlocks(store, request, this.#link.connection?.allocate);
     this.#readsOpen += 1;
     try {
-      return await readBlocks(store, request, this.#link.connection?.allocate);
+      if (!this.rounds.isDirect) return await read(this.#storeOf(vbd));
+      const store = this.rounds.store(vbd);
+      const withheld = new BlockBitmap(blockCountOf(store.sizeBytes));
+      const checked = this.#deps.directReads?.checked(vbd, store, withheld) ?? store;
+      const blocks = await read(overridden<Readable>(checked, { withheld: withhold && withheld }));
+      if (withheld.population > 0) this.rounds.putOff(vbd, withheld);
+      withhold?.(withheld);
+      return blocks;
     } catch (error) {
       // The disk has failed, and not the link, so a new connection would not help. Let the migration fail.
       this.#machine.post({ type: "failed", reason: messageOf(error) });
@@ -427,9 +478,8 @@ export class SourceDriver {
     const { ticket } = message;
     const { offered, ...wanted } = this.#offers.lacking(message);
     this.meter.found(offered - countOf(wanted.runs));
-    const store = this.#storeOf(wanted.vbd);
     session.sendLater(async () => {
-      const blocks = await this.#read(store, { ticket, ...wanted });
+      const blocks = await this.#read({ ticket, ...wanted });
       return blocks && this.#carried.sending(blocks);
     }, "bulk");
   }
@@ -442,16 +492,16 @@ export class SourceDriver {
       onRead,
       signal: AbortSignal.any([this.#stopping.signal, this.#left.signal]),
     };
-    return compareDigests(this.#deps.attachment.store(effect.vbd), request, this.#deps.guard);
+    return compareDigests(this.rounds.store(effect.vbd), request, this.#deps.guard);
   }
 
   async #fence(attempt: number): Promise<void> {
     await this.#deps.faults.point("source-freezing");
     const { dirty, written, durable } = await this.#deps.attachment.fence();
-    this.protection.dirtied(dirty);
+    this.protection.dirtied(this.rounds.withOwed(dirty));
     const opening = this.#deps.openingBlocks?.();
     // A VM that is off has no post-copy, so it needs the damaged blocks before the handover.
-    const needed = (this.#deps.isOff && this.#damaged.all) || opening;
+    const needed = (this.#deps.isOff && this.#damaged.all) || this.rounds.withDamaged(opening, written);
     if (opening === undefined) this.#memory.end(attempt);
     this.#lastWrites.fenced(durable);
     this.#machine.later(() => durable.then(() => undefined));
@@ -465,6 +515,8 @@ export class SourceDriver {
     this.#link.observe(state);
     this.#memory.observe(state);
     this.#deps.changed(state);
+    // An absent destination may keep the migration in this phase for long.
+    if (state.phase === "aborting") void this.rounds.close();
     if (hasEnded(state)) void this.#leave();
   }
 
@@ -479,7 +531,8 @@ export class SourceDriver {
   }
 
   async #closeGuards(): Promise<void> {
-    await Promise.all([this.#deps.guard?.close(), this.#deps.reads?.close()]);
+    const { guard, reads, directReads } = this.#deps;
+    await Promise.all([guard?.close(), reads?.close(), directReads?.close()]);
   }
 
   #workFailed(error: unknown): SourceEvent | undefined {

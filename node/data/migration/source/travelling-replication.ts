@@ -74,14 +74,15 @@ export class TravellingReplication {
     this.#changes = await this.#access.changes();
   }
 
-  /**
-   * Call this after each `startRounds`, with its blocks. Returns the blocks written since the destination's point, per
-   * disk.
-   */
-  async tracks(written: readonly BlockBitmap[]): Promise<{ name: string; since: BlockBitmap }[] | undefined> {
-    const point = this.#accepted;
+  /** Lists what the other replicas lack. Call this between two rounds, once the guest is on our export. */
+  async listLacks(written: readonly BlockBitmap[]): Promise<void> {
     const lacks = (await this.#access?.lacks(written)) ?? [];
     this.#lacks = lacks.filter(({ host }) => host !== this.#context.destination).slice(0, LACKS_MAX);
+  }
+
+  /** Takes the blocks with which the rounds begin. Returns the blocks written since the destination's point, per disk. */
+  async tracks(written: readonly BlockBitmap[]): Promise<{ name: string; since: BlockBitmap }[] | undefined> {
+    const point = this.#accepted;
     return (
       point &&
       (await this.#access?.since(point, written))?.map((since) => ({ name: nameOfPoint(point), since }))
