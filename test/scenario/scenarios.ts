@@ -48,6 +48,7 @@ const CALM: Partial<Options> = {
   flushFailingPercent: 0,
   memoryDelayMsMax: 0,
   lanes: 0,
+  tracker: undefined,
   pushDelayMsMax: 0,
   offPercent: 0,
   calmAtMs: 1000,
