@@ -9,7 +9,7 @@ import { mkdirSync } from "node:fs";
 import { join } from "node:path";
 import { PROTOCOL_VERSION } from "../protocol/limits.ts";
 import type { HostDescription } from "../protocol/membership/messages.ts";
-import { unlessHanging, watchDisks } from "../storage/files/hanging-disks.ts";
+import { watchDisks } from "../storage/files/hanging-disks.ts";
 import { SpaceReserve } from "../storage/files/space-reserve.ts";
 import { LevelMetadata } from "../storage/metadata/metadata.ts";
 import type { ApiDeps } from "./api/deps.ts";
@@ -32,12 +32,13 @@ import type { NodeConfig } from "./config/config.ts";
 import type { Doubt } from "./config/config-doubts.ts";
 import { allowedHostsFile, keyFile, tokenFile } from "./config/data-folder.ts";
 import { doubtsOfHooks } from "./config/hooks-folder.ts";
-import { freeBytesOf, type HostPaths, hostPaths } from "./config/host-paths.ts";
+import { type HostPaths, hostPaths } from "./config/host-paths.ts";
 import { listenMultiaddrs, parseListen } from "./config/listen.ts";
 import { doubtsOfPrograms, refuseOpenKernels } from "./config/open-programs.ts";
 import { tooLongForDomains } from "./config/socket-path.ts";
 import type { AskedChange, Happening, MigrationSummary } from "./contract/api.ts";
 import { withDomainName } from "./contract/audited-calls.ts";
+import { ArrivalSpace } from "./control/arrival-space.ts";
 import { AuditLog } from "./control/audit/audit-log.ts";
 import { DomainMoves } from "./control/audit/domain-moves.ts";
 import { AllowedHosts, allowMembersOnly } from "./control/cluster/allowed-hosts.ts";
@@ -122,7 +123,7 @@ type DaemonDeps = {
   watchers: ProgressWatchers;
   migrations: MigrationBook;
   eventLog: EventLog;
-  freeBytes(): Promise<number>;
+  space: ArrivalSpace;
   domainCount(): Promise<number>;
 };
 
@@ -173,13 +174,12 @@ function buildDeps(host: Host): DaemonDeps {
   const ports = openPorts(host, () => tellAddresses(cluster, gossip));
   const outerAddress = (): string | undefined => ports?.outerAddress("control");
   const network = controlNetwork(config, { privateKey, log, keys: cluster.keys, onFound, outerAddress });
-  const freeBytes = async (): Promise<number> =>
-    (await unlessHanging(paths.vbds, () => freeBytesOf(paths))) ?? 0;
+  const space = new ArrivalSpace({ config, paths });
   const domainCount = (): Promise<number> => metadata.domains.countOwnedBy(hostId);
   const describe = async (): Promise<HostDescription> => ({
     name: config.name,
     addresses: reachable(network.addresses()),
-    freeBytes: await freeBytes(),
+    freeBytes: await space.freeBytes(),
     domainCount: await domainCount(),
   });
   const dialBulk = (address: string, nonce: string): Promise<void> => data.service().dialBack(address, nonce);
@@ -268,7 +268,7 @@ function buildDeps(host: Host): DaemonDeps {
     { identity, network, gossip, cluster: cluster.cluster, metadata, links, audit: host.audit, nameOf, log },
     config,
   );
-  const counts = { freeBytes, domainCount };
+  const counts = { space, domainCount };
   const far = { commands, reader, restarts, recovery, failover, networks, maintain };
   return { network, ports, gossip, links, data, ...far, moves, watchers, migrations, eventLog, ...counts };
 }
@@ -335,7 +335,7 @@ function buildApi(host: Host, built: DaemonDeps, { usableKinds, doubts }: Known)
   const { config, names, log, identity, clock, metadata, cluster, visitors, singleCopy, allowed, stopped } =
     host;
   const { network, gossip, data, recovery, commands, reader, watchers, migrations, eventLog } = built;
-  const { freeBytes, domainCount, failover } = built;
+  const { space, domainCount, failover } = built;
   const { peers, placements, membership } = gossip;
   const { hostId } = identity;
   const { hostName } = names;
@@ -369,7 +369,7 @@ function buildApi(host: Host, built: DaemonDeps, { usableKinds, doubts }: Known)
     narrowPaths: () => data.narrowPaths(),
     portsProblem: () => built.ports?.problem,
     addresses: () => reachableAt(network.addresses(), hostId),
-    freeBytes,
+    space,
     domainCount,
     failover,
     networks: built.networks,
@@ -446,7 +446,7 @@ function buildApi(host: Host, built: DaemonDeps, { usableKinds, doubts }: Known)
 /** Builds the handlers of other hosts' requests, such as whether a VM would fit on this host. */
 function buildAnswers(
   { names: { hostName }, identity: { hostId }, shutdown }: Host,
-  { gossip, data, freeBytes, domainCount }: DaemonDeps,
+  { gossip, data, space, domainCount }: DaemonDeps,
 ): HostAnswers {
   return {
     facts: async () => ({
@@ -456,7 +456,7 @@ function buildAnswers(
       protocolVersion: PROTOCOL_VERSION,
       dataAddresses: reachableAt(data.addresses(), hostId),
       domains: await domainCount(),
-      freeBytes: await freeBytes(),
+      freeBytes: await space.freeBytes(),
     }),
     hears: () => heardBy(gossip.membership),
     moves: (peer) => data.service().plans.movesTo(peer),

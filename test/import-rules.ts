@@ -361,7 +361,7 @@ const MAY_IMPORT_LATER: readonly RegExp[] = [
   // Long commands, before they begin their work.
   /^node\/cli\/(?:backup|restore|check-folder|nbd-serve)\.ts$/,
   // Short commands.
-  /^node\/cli\/(?:create|doctor|down|history|init|join|operator-key|repair|setup)(?:\.ts$|\/)/,
+  /^node\/cli\/(?:doctor|down|history|init|join|operator-key|register|repair|setup)(?:\.ts$|\/)/,
   // It is not installed.
   /^node\/test-guest\/guest\/build\.ts$/,
 ];

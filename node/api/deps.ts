@@ -6,6 +6,7 @@
 import type { Metadata } from "../../storage/metadata/metadata.ts";
 import type { Doubt } from "../config/config-doubts.ts";
 import type { MigrationSummary } from "../contract/api.ts";
+import type { ArrivalSpace } from "../control/arrival-space.ts";
 import type { AuditLog } from "../control/audit/audit-log.ts";
 import type { AllowedHosts } from "../control/cluster/allowed-hosts.ts";
 import type { Cluster } from "../control/cluster/cluster.ts";
@@ -106,7 +107,7 @@ export type ApiDeps = {
   /** Why the router does not open this host's ports, although `router.openPorts` asks for it. */
   portsProblem(): string | undefined;
   domainCount(): Promise<number>;
-  freeBytes(): Promise<number>;
+  space: Pick<ArrivalSpace, "freeBytes" | "folders">;
   /** The hypervisors with which this host can run VMs now. */
   hypervisors(): Promise<readonly string[]>;
   /** Calls `listener` whenever the VM's migration makes progress. Returns a function that removes the listener. */

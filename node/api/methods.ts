@@ -12,6 +12,7 @@ import { accessHandlers } from "./cluster/access-methods.ts";
 import { allowHandlers } from "./cluster/allow-methods.ts";
 import { clusterHandlers } from "./cluster/cluster-methods.ts";
 import { hostHandlers } from "./cluster/host-methods.ts";
+import { Inventories } from "./cluster/inventories.ts";
 import { memberHandlers } from "./cluster/member-methods.ts";
 import { operatorHandlers } from "./cluster/operator-methods.ts";
 import type { ApiDeps } from "./deps.ts";
@@ -47,7 +48,8 @@ export function apiHandlers(deps: ApiDeps): ApiHandlers {
   const tried = new TriedCopies(deps, () => health.refresh());
   const checks = new OwnChecks(deps);
   const backups = new LastBackups(deps);
-  const status = statusHandlers(deps, { tried, health, checks, backups });
+  const inventories = new Inventories(deps);
+  const status = statusHandlers(deps, { tried, health, checks, backups, inventories });
   const withReplicas = toldReplicaHandlers(deps, health, { ...own, ...replicationHandlers(deps) });
   const withBackups = lastBackupHandlers(deps, backups, {
     ...own,
@@ -57,7 +59,7 @@ export function apiHandlers(deps: ApiDeps): ApiHandlers {
   });
   return withTypedNames(deps, {
     ...hostHandlers(deps),
-    ...memberHandlers(deps),
+    ...memberHandlers(deps, inventories),
     ...clusterHandlers(deps, health),
     ...operatorHandlers(deps),
     ...own,

@@ -13,7 +13,7 @@ import { nearestName } from "../system/nearest-name.ts";
 import type { ApiDeps } from "./deps.ts";
 
 type Deps = Pick<ApiDeps, "metadata" | "placements" | "peers" | "hostName"> &
-  Partial<Pick<ApiDeps, "clock" | "membership">>;
+  Partial<Pick<ApiDeps, "clock" | "membership" | "data">>;
 
 /** The characters that occur in VM ids. Any other text can only be a name. */
 const ID_BEGINNING = /^[0-9a-f-]{1,35}$/;
@@ -90,6 +90,9 @@ async function withNearestName(deps: Deps, { code, detail }: ApiError): Promise<
   const facts = detail as { query?: string; vbd?: string; domain?: string; nearest?: string } | undefined;
   const typed = code === "VBD_UNKNOWN" ? facts?.vbd : facts?.query;
   if (typed === undefined || facts?.nearest !== undefined) return undefined;
+  const unregistered = code === "DOMAIN_UNKNOWN" ? await unregisteredCalled(deps, typed) : undefined;
+  if (unregistered !== undefined)
+    return new NodeError("DOMAIN_UNKNOWN", { query: typed, unregisteredIn: unregistered.hypervisor });
   const names = await namesFor(code, deps, facts?.domain);
   const nearest = names && nearestName(typed, names);
   // The VM may be on a host whose records are refused, because the clocks differ.
@@ -103,6 +106,18 @@ async function withNearestName(deps: Deps, { code, detail }: ApiError): Promise<
     ...(unseen.length > 0 && { unseen: unseen.map(({ host }) => deps.peers.nameOf(host)) }),
   };
   return new NodeError(code as NodeErrorCode, { ...facts, ...more } as NodeErrorFacts<NodeErrorCode>);
+}
+
+async function unregisteredCalled(
+  { data }: Deps,
+  query: string,
+): Promise<{ hypervisor: string } | undefined> {
+  try {
+    return (await data?.().status.inventory())?.unregistered.find(({ name }) => name === query);
+  } catch {
+    // The data process is restarting. The error does without this hint.
+    return undefined;
+  }
 }
 
 /** Returns the existing names of hosts, VMs or disks, depending on the error's code. */

@@ -2,23 +2,19 @@
 
 import { statSync } from "node:fs";
 import { type Command, Option } from "commander";
-import { toType } from "../../protocol/command-text.ts";
+import { quietly } from "../../protocol/errors.ts";
 import { typedPath } from "../config/typed-paths.ts";
 import type { Api, VbdRequest } from "../contract/api.ts";
 import type { ControlClient } from "../contract/client.ts";
 import { traitsOf } from "../hypervisors/kinds.ts";
 import { collect, integer, memorySize, sizeWithUnit } from "./arguments.ts";
-import { type ApiOptions, addApiCommand, printResult, withClient } from "./command.ts";
-import { tellingWhatGoesOn } from "./interrupted.ts";
+import { addApiCommand, printResult, withClient } from "./command.ts";
 import { settingsText, vbdRequest } from "./machine-options.ts";
-import { printable, UsageError } from "./output.ts";
-import { withoutXlFile } from "./setup/xl-file.ts";
+import { UsageError } from "./output.ts";
+import { callCreate, createdText, type RegisterOptions, register } from "./register.ts";
 
-type CreateCliOptions = ApiOptions & {
+type CreateCliOptions = RegisterOptions & {
   hypervisor?: string;
-  fromXl?: string;
-  fromLibvirt?: string;
-  type?: "pvh" | "pvshim";
   memory?: number;
   disk?: VbdRequest[];
   image?: string;
@@ -48,17 +44,24 @@ export function addCreate(program: Command): void {
   addApiCommand(program, "create", {
     summary: "take over a VM of libvirt or Xen, or create a VM on this host and start it",
     example: [
+      "sojourn create --all",
       "sojourn create --from-libvirt web",
       "sojourn create --from-xl /etc/xen/web.cfg",
       "sojourn create web --hypervisor qemu --memory 2GiB --disk root=/srv/web.img",
       "sojourn create demo --hypervisor wasm --disk root=4GiB",
     ].join("\n  "),
   })
-    .argument("[name]", "the VM's name")
-    .option("--from-libvirt <vm>", "take over this libvirt VM as it is, running or off; it stays libvirt's")
+    .argument("[name]", "the new VM's name")
+    .option("--all", "take over all VMs of libvirt on this host, and all running guests of xl")
+    .option(
+      "--from-libvirt <vm>",
+      "take over this libvirt VM as it is, running or off; it stays libvirt's; repeatable",
+      collect(String),
+    )
     .option(
       "--from-xl <file>",
-      "xen: take the whole VM from this xl configuration, running or off; its disks stay where they are",
+      "xen: take the whole VM from this xl configuration, running or off; its disks stay where they are; repeatable",
+      collect(String),
     )
     .addOption(
       new Option(
@@ -68,7 +71,7 @@ export function addCreate(program: Command): void {
     )
     .option(
       "--hypervisor <kind>",
-      "qemu, xen, or wasm: a test guest that writes test data (default: wasm; with an image or an existing disk, qemu or xen, whichever this host has)",
+      "qemu, xen, or wasm: a test guest that writes test data (default with an image or an existing disk: qemu or xen, whichever this host has)",
     )
     .option("--memory <size>", "the guest's memory, such as 2GiB (default for wasm: 64MiB)", memorySize)
     .option(
@@ -97,45 +100,29 @@ export function addCreate(program: Command): void {
     .action(create);
 }
 
-async function create(name: string | undefined, options: CreateCliOptions): Promise<void> {
-  const { fromXl, type } = options;
-  if (fromXl === undefined && type !== undefined)
+async function create(name: string | undefined, typed: CreateCliOptions): Promise<void> {
+  // In `--from-libvirt --all`, the parser takes the second option for the first one's value.
+  const isAll = typed.fromLibvirt?.join() === "--all";
+  const options = isAll ? { ...typed, all: true, fromLibvirt: [] } : typed;
+  const { fromXl, fromLibvirt, all, type } = options;
+  if (fromXl === undefined && !all && type !== undefined)
     throw new UsageError('--type needs --from-xl; for other VMs, set "type" in --config');
-  const { params, notes = [], isUnnamed }: CreateRequest = await wishOf(name, options);
+  if (fromXl !== undefined && fromLibvirt !== undefined)
+    throw new UsageError("--from-xl and --from-libvirt cannot be combined: leave out one of them");
+  if (all) refuseBeside("--all", "its hypervisor", options);
+  if (fromXl !== undefined) refuseBeside("--from-xl", "the file", options);
+  if (fromLibvirt !== undefined) refuseBeside("--from-libvirt", "libvirt", options);
+  if (all ?? fromXl ?? fromLibvirt) return register(name, options);
+  const { params, isUnnamed } = wishFrom(name, options);
   await withClient(options, async (client) => {
+    if (isUnnamed) await refuseUnaskedTestGuest(client);
     const { hypervisor = await realHypervisor(client, params.vbds) } = params;
-    const call = async (aside?: string): Promise<Api["create"]["result"]> => {
-      const renamed =
-        aside === undefined ? [] : [`its file is now ${aside}, so that xl does not boot a second guest`];
-      const goesOn = `${params.name} is still being created: ${toType`sojourn show ${params.name}`} says when it runs`;
-      const created = await tellingWhatGoesOn(
-        () => [goesOn, ...renamed].join("; "),
-        () => client.call("create", { ...params, hypervisor }),
-      );
-      return aside === undefined ? created : { ...created, notes: [...renamed, ...(created.notes ?? [])] };
-    };
-    const done = await (fromXl === undefined ? call() : withoutXlFile(typedPath(fromXl), call));
-    const unnamed = isUnnamed ? await testGuestNote(client, params) : [];
-    const all = [...notes, ...unnamed, ...(done.notes ?? [])];
-    const lines = [
-      `created ${printable(done.name)} (${printable(done.domain)})`,
-      ...all.map((note) => `  ${printable(note)}`),
-    ];
-    const isNoted = fromXl !== undefined || all.length > 0;
-    printResult(options, { ...done, ...(isNoted && { notes: all }) }, () => `${lines.join("\n")}\n`);
+    const { result, text } = createdText(await callCreate(client, { ...params, hypervisor }));
+    printResult(options, result, () => text);
   });
 }
 
-async function wishOf(name: string | undefined, options: CreateCliOptions): Promise<CreateRequest> {
-  const { fromXl, fromLibvirt } = options;
-  if (fromXl !== undefined && fromLibvirt !== undefined)
-    throw new UsageError("--from-xl and --from-libvirt cannot be combined: leave out one of them");
-  if (fromXl !== undefined) return paramsFromXl(name, { ...options, fromXl });
-  if (fromLibvirt === undefined) return wishFrom(name, options);
-  refuseBeside("--from-libvirt", "libvirt", options);
-  const { readLibvirtDomain } = await import("./setup/from-libvirt.ts");
-  return { params: await readLibvirtDomain(fromLibvirt, name) };
-}
+const OF_LIBVIRT = "create a VM of libvirt with virt-install, then register it with --from-libvirt";
 
 /** The test guest's memory if the user gives no size. It is enough for every workload. */
 const WASM_MEMORY_BYTES = 64 << 20;
@@ -146,7 +133,6 @@ const WASM_MEMORY_BYTES = 64 << 20;
  */
 type CreateRequest = {
   params: Omit<Api["create"]["params"], "hypervisor"> & { hypervisor?: string };
-  notes?: readonly string[];
   /**
    * True if the VM is a test guest only by default: the user gave neither a hypervisor nor an option of the test guest.
    */
@@ -156,6 +142,7 @@ type CreateRequest = {
 function wishFrom(name: string | undefined, options: CreateCliOptions): CreateRequest {
   const { memory, disk = [], workload, seed, fill, overwriteDisks = false } = options;
   if (name === undefined) throw new UsageError("the VM needs a name");
+  if (options.hypervisor === "libvirt" && options.config === undefined) throw new UsageError(OF_LIBVIRT);
   const vbds = withImage(disk, options);
   const existing = vbds.find(isThere);
   const hasTestOption = overwriteDisks || [workload, seed, fill].some((option) => option !== undefined);
@@ -173,30 +160,27 @@ function wishFrom(name: string | undefined, options: CreateCliOptions): CreateRe
     ),
     config: adapterConfig(options),
   };
-  return { params, isUnnamed: hypervisor === "wasm" && options.hypervisor === undefined && !hasTestOption };
+  const isAsked = options.hypervisor !== undefined || hasTestOption || hasTestSetting(params.config);
+  return { params, isUnnamed: hypervisor === "wasm" && !isAsked };
 }
 
-/**
- * Returns a note for a user who named no hypervisor and got a test guest, if this host can run real guests. The user may
- * have wanted an empty machine to install a system on.
- */
-async function testGuestNote(
-  client: ControlClient,
-  { name }: CreateRequest["params"],
-): Promise<readonly string[]> {
-  // The VM exists by now, so a failure here must not look like a failure to create it.
-  const { hypervisors } = await client.call("info", {}).catch(() => ({ hypervisors: [] }));
-  const own = hypervisors.filter((kind) => traitsOf(kind).creation === "disks");
-  const real = own.map((kind) => `--hypervisor ${kind}`);
-  if (real.length === 0) return [];
-  return [
-    `this is a test guest, which writes test data. For a real machine: ${removal(name)}, then create it with ${real.join(" or ")}`,
-  ];
+function hasTestSetting(config: string): boolean {
+  const keys = quietly(() => Object.keys(JSON.parse(config))) ?? [];
+  return keys.some((key) => SETTING_KEYS.wasm.split(" ").includes(key));
 }
 
-/** Returns the commands that end a new VM, and free its name. */
-function removal(name: string): string {
-  return `${toType`sojourn destroy ${name}`} and ${toType`sojourn destroy ${name} --purge --only-copy`}`;
+/** On a host that can run real guests, the user probably wants an empty machine to install a system on. */
+async function refuseUnaskedTestGuest(client: ControlClient): Promise<void> {
+  const { hypervisors } = await client.call("info", {});
+  const ways = hypervisors.flatMap((kind) => {
+    const { creation } = traitsOf(kind);
+    if (creation === "test") return [];
+    return creation === "disks" ? `add --hypervisor ${kind}` : OF_LIBVIRT;
+  });
+  if (ways.length > 0)
+    throw new UsageError(
+      `which hypervisor is the VM for? For a test guest, add --hypervisor wasm; for a real machine, ${ways.join(", or ")}`,
+    );
 }
 
 /**
@@ -250,19 +234,6 @@ function refuseBeside(option: string, origin: string, options: CreateCliOptions)
   const other = DESCRIBING.find((each) => options[each] !== undefined);
   if (other !== undefined)
     throw new UsageError(`${option} takes the whole VM from ${origin}: leave out --${other}`);
-}
-
-async function paramsFromXl(
-  name: string | undefined,
-  { fromXl, type, ...options }: CreateCliOptions & { fromXl: string },
-): Promise<CreateRequest> {
-  refuseBeside("--from-xl", "the file", options);
-  const { readXlDomain } = await import("./setup/from-xl.ts");
-  const file = typedPath(fromXl);
-  const { notes, config, ...domain } = await readXlDomain(file, { name, ...(type && { type }) });
-  const params = { ...domain, hypervisor: "xen", config: JSON.stringify(config) };
-  const live = domain.runningAs === undefined ? [] : ["it runs on, without a reboot"];
-  return { params: { ...params, name: name ?? domain.name }, notes: [...live, ...notes] };
 }
 
 function withImage(

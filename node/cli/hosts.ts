@@ -26,6 +26,12 @@ const COLUMNS: readonly Column<HostRow>[] = [
   { title: "HOST", cell: (row) => `${row.hostName}${row.self ? " (this host)" : ""}` },
   { title: "STATE", cell: (row) => row.state },
   { title: "VMS", align: "right", cell: (row) => row.domains?.toString() ?? "-" },
+  {
+    title: "FREE MEMORY",
+    rank: 2,
+    align: "right",
+    cell: (row) => (row.freeMemoryBytes === undefined ? "-" : formatSize(row.freeMemoryBytes)),
+  },
   FREE_DISK,
   ROUND_TRIP,
   { title: "SEEN BY", rank: 3, cell: formatSeen },
@@ -53,7 +59,7 @@ export function addHosts(program: Command): void {
 /** Formats the hosts. Adds the column `WAY` only if some host is not reached directly. */
 function formatHosts(rows: readonly HostRow[]): string {
   const hasNat = rows.some(({ way }) => way !== undefined && way.kind !== "direct");
-  return formatFittingTable(hasNat ? COLUMNS.toSpliced(5, 0, WAY) : COLUMNS, rows);
+  return formatFittingTable(hasNat ? COLUMNS.toSpliced(6, 0, WAY) : COLUMNS, rows);
 }
 
 /** Sorts the hosts by name, with this host first. */

@@ -10,7 +10,7 @@ import { mayRunTwiceText } from "../contract/start-words.ts";
 import { type ApiOptions, addApiCommand, callAnywhere, printResult, withClient } from "./command.ts";
 import { tellingWhatGoesOn } from "./interrupted.ts";
 import { printable, UsageError } from "./output.ts";
-import { labelOption, onlyName, type Selected, type SelectOptions } from "./selection.ts";
+import { labelOption, onlyName, type SelectOptions } from "./selection.ts";
 import { type Done, forSeveral } from "./several.ts";
 
 const VERBS = [
@@ -80,12 +80,13 @@ const OFF_ALREADY: Readonly<Record<string, string>> = {
   crashed: "is off already: it has crashed",
 };
 
-/** A VM that is off counts as stopped, so the command can be repeated after a failure. */
-function performAmongOthers(client: ControlClient, verb: Verb, { id, name }: Selected): Promise<Done> {
-  return perform(client, verb, id).catch((error: Partial<ApiErrorBody>) => {
+/** A VM that is off counts as stopped, so that the command can be repeated. */
+function performUnlessOff(client: ControlClient, verb: Verb, domain: string): Promise<Done> {
+  return perform(client, verb, domain).catch(async (error: Partial<ApiErrorBody>) => {
     const off = error.code === "DOMAIN_STATE" ? OFF_ALREADY[String(error.detail?.state)] : undefined;
     if (verb.verb !== "stop" || off === undefined) throw error;
-    return { text: `${printable(name)} ${off}\n` };
+    const { id, name, state } = await client.call("show", { domain });
+    return { result: { domain: id, name, state, wasOff: true }, text: `${printable(name)} ${off}\n` };
   });
 }
 
@@ -93,7 +94,7 @@ function performOne(verb: Verb, domain: string, options: ApiOptions): Promise<vo
   return withClient(options, async (client) => {
     const { result, text } = await tellingWhatGoesOn(
       () => verb.goesOn(domain),
-      () => perform(client, verb, domain),
+      () => performUnlessOff(client, verb, domain),
     );
     printResult(options, result, () => text);
   });
@@ -113,7 +114,7 @@ export function addLifecycle(program: Command): void {
         return forSeveral(names, options, {
           past: verb.past,
           atOnce: AT_ONCE,
-          run: (client, vm) => performAmongOthers(client, verb, vm),
+          run: (client, { id }) => performUnlessOff(client, verb, id),
           isDone: ({ state }) =>
             verb === stop ? OFF_ALREADY[state] : state === "running" ? "runs already" : undefined,
         });

@@ -5,7 +5,7 @@
 
 import type { Command } from "commander";
 import { toType } from "../../protocol/command-text.ts";
-import type { Api, BandwidthRule, HopReport } from "../contract/api.ts";
+import type { Api, BandwidthRule, DomainRow, HopReport } from "../contract/api.ts";
 import type { ControlClient } from "../contract/client.ts";
 import { namedHost } from "../contract/named-host.ts";
 import { replicationNotes } from "../contract/replication-notes.ts";
@@ -161,13 +161,21 @@ async function migrateSeveral(
     past: options.detach ? "on the way or arrived" : "arrived",
     atOnce: options.check ? 1 : REQUESTED_MAX,
     run: (client, vm) => migrateAmongOthers(client, vm, { domain: vm.id, to, options }),
-    isDone: ({ host, state, migration }) =>
-      host === destination.host &&
-      migration === undefined &&
-      !["undecided", "incoming", "unknown"].includes(state)
-        ? `is on ${to} already`
-        : undefined,
+    isDone: (row) => (row.host === destination.host && isSettled(row) ? `is on ${to} already` : undefined),
   });
+}
+
+function isSettled({ state, migration }: DomainRow): boolean {
+  return migration === undefined && !["undecided", "incoming", "unknown"].includes(state);
+}
+
+/** A VM that is there already counts as arrived, so that the command can be repeated. Throws any other `cause`. */
+async function unlessThere(client: ControlClient, { domain, to }: Wish, cause: unknown): Promise<Done> {
+  if ((cause as { code?: string }).code !== "MIGRATION_TO_SELF") throw cause;
+  const row = await client.call("show", { domain });
+  if (!isSettled(row)) throw cause;
+  const result = { domain: row.id, name: row.name, to: row.hostName, wasThere: true };
+  return { result, text: `${printable(`${row.name} is on ${to} already`)}\n` };
 }
 
 async function migrateAmongOthers(client: ControlClient, { name }: Selected, wish: Wish): Promise<Done> {
@@ -189,9 +197,7 @@ async function migrateAmongOthers(client: ControlClient, { name }: Selected, wis
     return { result, text: formatReport(result) };
   } catch (cause) {
     if (detach.signal.aborted) return { text: `${printable(`the migration of ${name} to ${to} goes on`)}\n` };
-    // A VM that is there already counts as arrived, so the command can be repeated after a failure.
-    if ((cause as { code?: string }).code !== "MIGRATION_TO_SELF") throw cause;
-    return { text: `${printable(`${name} is on ${to} already`)}\n` };
+    return unlessThere(client, wish, cause);
   }
 }
 
@@ -242,7 +248,10 @@ async function migrate(client: ControlClient, { domain, to, options }: Wish): Pr
     printResult(options, report, formatReport);
   } catch (cause) {
     printer.end();
-    if (!leave.signal.aborted) throw cause;
+    if (!leave.signal.aborted) {
+      const { result, text } = await unlessThere(client, { domain, to, options }, cause);
+      return printResult(options, result, () => text);
+    }
     const how = place === undefined ? "goes on" : `waits for its turn, as the ${formatOrdinal(place)}`;
     process.stderr.write(
       `detached: the migration of ${printable(domain)} to ${printable(to)} ${how}.\n` +

@@ -4,6 +4,7 @@ import type { Command } from "commander";
 import { toType } from "../../protocol/command-text.ts";
 import type { BandwidthRule, Protected, Protection } from "../contract/api.ts";
 import type { ControlClient } from "../contract/client.ts";
+import { namedHost } from "../contract/named-host.ts";
 import { ApiError } from "../errors/control-errors.ts";
 import { nodeErrorOf } from "../errors/told-errors.ts";
 import { bandwidth, duration, integer } from "./arguments.ts";
@@ -36,10 +37,11 @@ type ProtectOptions = ApiOptions &
 export function addProtect(program: Command): void {
   const command = addApiCommand(program, "protect", {
     summary: "replicate a VM's disks to another host, in case its own host is lost",
-    example: "sojourn protect web --on beta --every 1m",
+    example: "sojourn protect web --on beta --every 1m\n  sojourn protect --all --auto",
   })
     .argument("[vm...]", "name or id")
     .addOption(labelOption())
+    .option("--all", "all VMs of the cluster")
     .option("--on <host>", "the host that keeps the replica: name or id")
     .option("--auto", "choose that host, and say why")
     .option(
@@ -76,18 +78,28 @@ options that it names.`,
         return forSeveral(names, options, {
           past: "changed",
           atOnce: 1,
-          run: (client, { id }) => change(client, id, options).catch(unlessOffAlready),
+          run: (client, { id }) => changeAmongOthers(client, id, options),
         });
       const { result, text } = await withClient(options, (client) => change(client, only, options));
       printResult(options, result, () => text);
     });
 }
 
-/** Among several VMs, a replication that has ended already is a success, so that the command can be repeated. */
-function unlessOffAlready(error: unknown): Done {
-  const { code, message } = nodeErrorOf(error);
-  if (code !== "USAGE" || !message.includes(" is not replicated to ")) throw error;
-  return { text: `${printable(message)}\n` };
+/** With `--all --on HOST`, that host's own VMs are passed over, so that the command can succeed. */
+async function changeAmongOthers(
+  client: ControlClient,
+  domain: string,
+  options: ProtectOptions,
+): Promise<Done> {
+  const { all, on } = options;
+  if (all && on !== undefined) {
+    const { name, host, hostName } = await client.call("show", { domain });
+    if (namedHost(await client.call("hosts", {}), on).host === host) {
+      const other = toType`sojourn protect ${name} --auto`;
+      return { text: `${printable(`${name} is on ${hostName} itself: ${other} chooses another host`)}\n` };
+    }
+  }
+  return change(client, domain, options);
 }
 
 function checkOptions(domain: string, options: ProtectOptions): void {

@@ -100,7 +100,7 @@ function formatAdmitted(rows: readonly AdmittedRow[]): string {
 }
 
 function formatRevoked(result: Api["revoke"]["result"]): string {
-  const { host, hostName, members, domains, excluded = [], wasExcluded } = result;
+  const { host, hostName, members, domains, excluded = [], wasExcluded, earlier } = result;
   const byHost = [...Map.groupBy(domains, (domain) => domain.hostName ?? hostName)];
   if (wasExcluded) {
     const running = byHost.map(([owner, vms]) => mayStillRun(owner, vms)).join("; ");
@@ -111,7 +111,9 @@ function formatRevoked(result: Api["revoke"]["result"]): string {
     return `${lines.map(printable).join("\n")}\n`;
   }
   const lines = [
-    `${hostName} (${host}) is revoked; the cluster has ${formatCount(members, "host")}.`,
+    earlier === undefined
+      ? `${hostName} (${host}) is revoked; the cluster has ${formatCount(members, "host")}.`
+      : `${hostName} (${host}) was revoked already, by ${earlier.byName}: ${earlier.reason}`,
     ...(excluded.length === 0 ? [] : [`Excluded with it: ${excluded.join(", ")}.`]),
     "It still knows the cluster's secret, but no host admits it: `sojourn rotate-secret` makes a new secret.",
     ...byHost.flatMap(([owner, vms]) => [

@@ -12,17 +12,20 @@ import { printable, UsageError } from "./output.ts";
 
 export type Selected = Pick<DomainRow, "id" | "name">;
 
-export type SelectOptions = { label?: Labels };
+export type SelectOptions = { label?: Labels; all?: boolean };
 
 /** `partial`: further VMs may have the labels, but this host does not know them. */
-type Selection = { vms: readonly Selected[]; partial?: Want | undefined };
+export type Selection<Vm = Selected> = { vms: readonly Vm[]; partial?: Want | undefined };
 
 export function labelOption(description = "all VMs with this label; may be repeated"): Option {
   return new Option("--label <key=value>", description).argParser(labelList);
 }
 
 /** Returns the name if exactly one VM was typed, and undefined for several or for a label. Throws UsageError. */
-export function onlyName(names: readonly string[], { label }: SelectOptions): string | undefined {
+export function onlyName(names: readonly string[], { label, all }: SelectOptions): string | undefined {
+  if (all && (label !== undefined || names.length > 0))
+    throw new UsageError("--all means every VM: leave out the names and --label");
+  if (all) return undefined;
   if (label === undefined && names.length === 0) throw new UsageError("missing required argument 'vm'");
   if (label !== undefined && names.length > 0) throw new UsageError("name VMs or give --label, but not both");
   return names.length === 1 ? names[0] : undefined;
@@ -31,14 +34,14 @@ export function onlyName(names: readonly string[], { label }: SelectOptions): st
 export async function select(
   client: ControlClient,
   names: readonly string[],
-  { label }: SelectOptions,
+  { all, label = all ? {} : undefined }: SelectOptions,
 ): Promise<Selection> {
   if (label === undefined) return { vms: await namedDomains(client, names) };
   const partial = unlistedNotice(await client.call("members", {}));
   const vms = (await client.call("list", {}))
     .filter(({ state, labels = {} }) => state !== "gone" && hasLabels(labels, label))
     .sort((a, b) => (a.name < b.name ? -1 : 1));
-  if (vms.length > 0 || partial !== undefined) return { vms, partial };
+  if (all || vms.length > 0 || partial !== undefined) return { vms, partial };
   const typed = Object.entries(label).map((pair) => pair.join("="));
   throw new UsageError(`no VM has the label ${typed.join(" and ")}`);
 }

@@ -10,16 +10,16 @@ import { type ApiOptions, printResult, withClient } from "./command.ts";
 import { formatCount } from "./format.ts";
 import { tellingWhatGoesOn } from "./interrupted.ts";
 import { describeFailure, printable, printFailure } from "./output.ts";
-import { printNotice, type Selected, type SelectOptions, select } from "./selection.ts";
+import { printNotice, type Selected, type Selection, type SelectOptions, select } from "./selection.ts";
 
-/** The command's outcome for one VM: `result` for --json, and `text` for people. */
-export type Done = { result?: unknown; text: string; ok?: boolean };
+/** The command's outcome for one VM: `result` for --json, and `text` for people. `vm`: a VM that it has created. */
+export type Done = { result?: unknown; text: string; ok?: boolean; vm?: Selected };
 
-type Work = {
+type Work<Vm extends Selected = Selected> = {
   /** Completes "3 of 4 VMs …", such as "started". */
   past: string;
   atOnce: number;
-  run(client: ControlClient, vm: Selected): Promise<Done>;
+  run(client: ControlClient, vm: Vm): Promise<Done>;
   /** Returns the end of a sentence about the VM if it is as the command wants it, such as "is off already". */
   isDone?(row: DomainRow): string | undefined;
 };
@@ -34,10 +34,17 @@ export async function forSeveral(
   options: ApiOptions & SelectOptions,
   work: Work,
 ): Promise<void> {
-  const { vms, partial } = await withClient(options, (client) => select(client, names, options));
+  return forEachVm(await withClient(options, (client) => select(client, names, options)), options, work);
+}
+
+export async function forEachVm<Vm extends Selected>(
+  { vms, partial }: Selection<Vm>,
+  options: ApiOptions,
+  work: Work<Vm>,
+): Promise<void> {
   const lanes = new Lanes(work.atOnce);
   const [waiting, running] = [new Set(vms), new Set<Selected>()];
-  const inTurn = (vm: Selected): Promise<Outcome> =>
+  const inTurn = (vm: Vm): Promise<Outcome> =>
     lanes.run(() => {
       waiting.delete(vm);
       running.add(vm);
@@ -59,7 +66,7 @@ export async function forSeveral(
   if (!ok) process.exitCode = Math.max(1, ...codes);
 }
 
-async function outcomeOf(vm: Selected, options: ApiOptions, work: Work): Promise<Outcome> {
+async function outcomeOf<Vm extends Selected>(vm: Vm, options: ApiOptions, work: Work<Vm>): Promise<Outcome> {
   const { id: domain, name } = vm;
   try {
     // Each VM gets a connection of its own: the daemon limits the open calls of one, and detached calls stay open.
@@ -67,9 +74,10 @@ async function outcomeOf(vm: Selected, options: ApiOptions, work: Work): Promise
       result,
       text,
       ok = true,
+      vm: made = vm,
     } = await withClient(options, (client) => runUnlessDone(client, vm, work));
     if (!options.json) process.stdout.write(text);
-    return { domain, name, ok, result };
+    return { domain: made.id, name: made.name, ok, result };
   } catch (cause) {
     const error = describeFailure(cause, "see `sojourn --help`");
     if (!options.json) printFailure({ ...error, message: `${name}: ${error.message}` }, { json: false });
@@ -78,7 +86,11 @@ async function outcomeOf(vm: Selected, options: ApiOptions, work: Work): Promise
 }
 
 /** A VM that is as the command wants it counts as a success, so that the command can be repeated. */
-async function runUnlessDone(client: ControlClient, vm: Selected, work: Work): Promise<Done> {
+async function runUnlessDone<Vm extends Selected>(
+  client: ControlClient,
+  vm: Vm,
+  work: Work<Vm>,
+): Promise<Done> {
   try {
     return await work.run(client, vm);
   } catch (error) {

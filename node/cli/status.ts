@@ -21,7 +21,10 @@ export function addStatus(program: Command): void {
   })
     .argument("[vm]", "name or id: say it of this VM alone")
     .option("--acknowledge <vm>", "end the notice of this VM's failover or failed migration")
-    .option("--mute <vm>", "do not remind again that this VM has no replica on a second host")
+    .option(
+      "--mute <vm>",
+      "do not remind again that this VM has no replica on a second host, or is not registered",
+    )
     .option("--unmute <vm>", "remind of it again")
     .action((only: string | undefined, options: StatusOptions) => {
       const { mute, unmute, acknowledge } = options;

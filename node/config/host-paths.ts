@@ -1,7 +1,6 @@
 /** Names the files and folders in a host's data folder. */
 
 import { mkdirSync } from "node:fs";
-import { statfs } from "node:fs/promises";
 import { join } from "node:path";
 
 export type HostPaths = {
@@ -121,11 +120,4 @@ export function hostPaths(dataDir: string): HostPaths {
 
 export function makeDomainFolder(paths: HostPaths, domain: string): void {
   mkdirSync(paths.domainFolder(domain), { recursive: true, mode: 0o700 });
-}
-
-/** Returns the free space of the file system on which the virtual disks are. */
-export async function freeBytesOf({ vbds, dataDir }: HostPaths): Promise<number> {
-  // The folder for virtual disks is created with the first VM. Until then, use the data folder.
-  const { bavail, bsize } = await statfs(vbds).catch(() => statfs(dataDir));
-  return bavail * bsize;
 }

@@ -118,16 +118,28 @@ function nextCommand(domain: string, { state, wanted }: { state: string; wanted:
 }
 
 const DOMAINS_AND_HOSTS = {
-  DOMAIN_UNKNOWN: entry<{ query: string; nearest?: string; unseen?: readonly string[]; partial?: string }>(
+  DOMAIN_UNKNOWN: entry<{
+    query: string;
+    nearest?: string;
+    unseen?: readonly string[];
+    partial?: string;
+    unregisteredIn?: string;
+  }>(
     1,
     "No host of the cluster knows a VM of this name or id.",
-    ({ query, nearest }) => `no VM is called "${query}"${didYouMean(nearest)}`,
-    ({ unseen, partial }) =>
-      unseen === undefined
-        ? partial === undefined
-          ? "`sojourn list` shows all VMs"
-          : `this host does not know all VMs of ${partial}: type the command there`
-        : `if it is on ${unseen.join(" or ")}, this host does not see it, because their clocks differ: \`sojourn status\` says by how much`,
+    ({ query, nearest, unregisteredIn }) =>
+      unregisteredIn === undefined
+        ? `no VM is called "${query}"${didYouMean(nearest)}`
+        : `${unregisteredIn} has ${query}, but it is not registered`,
+    ({ query, unseen, partial, unregisteredIn }) => {
+      if (unregisteredIn === "libvirt")
+        return `${toType`sojourn create --from-libvirt ${query}`} registers it`;
+      if (unregisteredIn !== undefined) return "`sojourn create --from-xl FILE` registers it";
+      if (unseen !== undefined)
+        return `if it is on ${unseen.join(" or ")}, this host does not see it, because their clocks differ: \`sojourn status\` says by how much`;
+      if (partial === undefined) return "`sojourn list` shows all VMs";
+      return `this host does not know all VMs of ${partial}: type the command there`;
+    },
   ),
   DOMAIN_AMBIGUOUS: entry<{ query: string; matches: readonly string[] }>(
     1,
@@ -136,15 +148,23 @@ const DOMAINS_AND_HOSTS = {
     () =>
       "give the whole id; if two VMs have one name, `sojourn set ID --name NEWNAME` on its host renames one",
   ),
-  DOMAIN_EXISTS: entry<{ name: string; domain: string; host?: string; isCopy?: boolean }>(
+  DOMAIN_EXISTS: entry<{
+    name: string;
+    domain: string;
+    host?: string;
+    isCopy?: boolean;
+    isRegistered?: boolean;
+  }>(
     1,
     "A VM of this name exists.",
-    ({ name, domain, host, isCopy }) => {
+    ({ name, domain, host, isCopy, isRegistered }) => {
+      if (isRegistered) return `that VM is registered already, as ${name}`;
       if (host === undefined) return `"${name}" is the name of VM ${domain}`;
       return `${host} has ${isCopy ? "an old replica of " : ""}another VM called "${name}", ${domain}`;
     },
     // `host` is set only if the name is taken at the destination of a migration.
-    ({ domain, host, isCopy }) => {
+    ({ name, domain, host, isCopy, isRegistered }) => {
+      if (isRegistered) return `${toType`sojourn set ${name} --name NEWNAME`} renames it`;
       if (host === undefined) return "choose another name";
       if (isCopy) return `${toType`sojourn destroy ${domain} --purge`} on ${host} deletes that replica`;
       return `${toType`sojourn set ${domain} --name NEWNAME`} on ${host} renames that one`;

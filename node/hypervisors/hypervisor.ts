@@ -317,6 +317,8 @@ export interface Adoption {
  * copy). The caller stores the VM's record between `copy` and `finish`, and removes it before `undo`.
  */
 export interface LiveImport {
+  /** Lists the running guests, except test boots. The `uuid` of a registered VM's guest is the VM's id. */
+  listVms(): Promise<readonly { name: string; uuid: string }[]>;
   /** Copies the memory of the guest of that name. Neither runs afterwards. Call `undo` if this rejects. */
   copy(spec: DomainSpec, guest: string): Promise<void>;
   /** False if the original may have run since `copy`, or if the copy was lost before it could run. */
@@ -343,6 +345,8 @@ export interface Manager {
    * HYPERVISOR_IMMOVABLE if one of its disks cannot be saved.
    */
   firstSettings(spec: DomainSpec, note: (text: string) => void): Promise<string>;
+  /** Lists the manager's VMs, except test boots, and VMs that arrive or have left. */
+  listVms(): Promise<readonly { name: string; uuid: string }[]>;
   /** Tells a user how to change the VM's hardware. */
   howToChange(domain: Pick<DomainSpec, "name" | "config">): string;
   /** Returns the UUID by which the manager knows the VM. */

@@ -24,6 +24,7 @@ import type {
   VerifyReport,
 } from "../contract/api.ts";
 import type { BusyOptions } from "../contract/fields.ts";
+import type { Inventory } from "../contract/schemas/hosts.ts";
 import type { ProcessUsage } from "../system/process-usage.ts";
 import type { CheckSide } from "./check-side.ts";
 import type { HeldPoints } from "./held-points.ts";
@@ -443,6 +444,7 @@ export type StatusSide = {
   lacking(id: string, generations: readonly number[]): Promise<(number | undefined)[]>;
   /** Returns the ids of the VMs that are being restored here, and of those that a backup, export or test boot reads. */
   transfers(): Promise<{ restored: string[]; read: string[] }>;
+  inventory(): Promise<Inventory>;
   /** Returns how much memory and CPU time the data process uses. */
   usage(): Promise<ProcessUsage>;
 };

@@ -223,8 +223,8 @@ test("a revoked host is disconnected, every member learns the reason, and the ho
   expect(host).toBe(evil.hostId);
   const twice = await sojourn(beta, "revoke", "evil");
   expect(twice).toMatchObject({
-    code: 2,
-    stderr: expect.stringContaining("revoked already, by beta: stolen"),
+    code: 0,
+    stdout: expect.stringContaining("revoked already, by beta: stolen"),
   });
   await Promise.all([alpha, beta, gamma].map((each) => forgets(each, "evil")));
   await Promise.all(

@@ -106,7 +106,22 @@ describe.skipIf(LACK !== undefined)(
     }
 
     it("moves to another host and back by changed blocks, and is libvirt's there and here", async () => {
-      await sojourn(alpha, "create", "--from-libvirt", "vm", "--address", alpha.socketPath);
+      const create = (...args: string[]) => sojourn(alpha, "create", ...args, "--address", alpha.socketPath);
+      const unregistered = async () =>
+        (await beta.call("status", {})).wants.filter(({ code }) => code === "DOMAIN_UNREGISTERED");
+      await expect
+        .poll(unregistered, { timeout: 30_000 })
+        .toMatchObject([{ says: expect.stringMatching(/^vm on alpha is not/) }]);
+      await expect(alpha.call("migrate", { domain: "vm", to: "beta" })).rejects.toMatchObject({
+        message: "libvirt has vm, but it is not registered",
+      });
+      expect(await create("--all")).toMatch(/^created vm .*1 of 1 VM registered/s);
+      expect(await create("--from-libvirt", "vm", "--from-libvirt", "vm")).toContain(
+        "vm is registered already",
+      );
+      expect(await create("--from-libvirt", "--all")).toContain("no VM that is not registered");
+      await expect.poll(unregistered, { timeout: 30_000 }).toEqual([]);
+      await expect(alpha.call("set", { domain: "vm", cpus: 2 })).rejects.toThrow("Use `virsh edit vm`");
       await works(alpha);
       await alpha.call("migrate", { domain: "vm", to: "beta" });
       await works(beta);

@@ -61,10 +61,9 @@ describe("when a request is wrong", () => {
   test.each([
     ["an unknown VM", ["migrate", "nobody", "beta"], "DOMAIN_UNKNOWN", "nobody"],
     ["an unknown host", ["migrate", "web", "nowhere"], "HOST_UNKNOWN", "nowhere"],
-    ["the host where the VM is", ["migrate", "web", "alpha"], "MIGRATION_TO_SELF", "alpha"],
     [
       "a name that is already used",
-      ["create", "web", "--memory", "8MiB", "--disk", "root=1MiB"],
+      ["create", "web", "--hypervisor", "wasm", "--memory", "8MiB", "--disk", "root=1MiB"],
       "DOMAIN_EXISTS",
       "web",
     ],
@@ -100,12 +99,20 @@ describe("when a request is wrong", () => {
     expect((await sojourn(alpha, "stop", "lent")).code).toBe(0);
     await rm(path);
     const mistakes: [args: string[], exitCode: number, said: RegExp][] = [
-      [["stop", "lent"], 1, /: lent is off, and has to be running for this \(DOMAIN_STATE\)/],
+      [["reboot", "lent"], 1, /: lent is off, and has to be running for this \(DOMAIN_STATE\)/],
       [["resize", "web", "root", "4KiB"], 2, /cannot be shrunk.*\n {2}remedy: see `sojourn resize --help`/],
       [["start", "lent"], 1, /: there is no \S+lent.img \(FILE_MISSING\)\n {2}remedy: put it back/],
-      [create("x", "--disk", `root=${cluster.folder}`), 1, /: \S+ cannot be used: .*file nor a block device/],
+      [
+        create("x", "--hypervisor", "wasm", "--disk", `root=${cluster.folder}`),
+        1,
+        /: \S+ cannot be used: .*file nor a block device/,
+      ],
       [create("x", "--workload", "nope"), 2, /: the VM's settings cannot be used: workload: .*"web"/],
-      [["create", "x", "--memory", "1KiB"], 2, /: the VM's memory cannot be used: .*at least 4MiB/],
+      [
+        ["create", "x", "--hypervisor", "wasm", "--memory", "1KiB"],
+        2,
+        /: the VM's memory cannot be used: .*at least 4MiB/,
+      ],
     ];
     for (const [args, exitCode, said] of mistakes) {
       const { code, stderr } = await sojourn(alpha, ...args);

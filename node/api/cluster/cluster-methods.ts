@@ -85,8 +85,13 @@ async function revoke(
   const { cluster, peers, recovery, self } = deps;
   const gone = revokedAs(cluster, query);
   if (gone !== undefined && !cluster.members().some(({ name }) => name === query)) {
-    const reason = `${gone.name} was revoked already, by ${peers.nameOf(gone.by)}: ${gone.reason}`;
-    throw new NodeError("USAGE", { reason });
+    const earlier = { byName: hostNameOf(deps, gone.by), reason: gone.reason };
+    if (withAdmitted) {
+      const reason = `${gone.name} was revoked already, by ${earlier.byName}: revoke the hosts that it had admitted one by one`;
+      throw new NodeError("USAGE", { reason });
+    }
+    const members = cluster.members().length;
+    return { host: gone.host, hostName: gone.name, members, domains: domainsOf(deps, [gone.host]), earlier };
   }
   const { host } = hostCalled(deps, query);
   if (host === self)

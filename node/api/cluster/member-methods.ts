@@ -8,16 +8,23 @@ import { FarMigrations } from "../migrations/far-migrations.ts";
 import type { BookedMigration } from "../migrations/migration-book.ts";
 import { networkRows } from "../networks/network-rows.ts";
 import { hostMaps } from "./host-map.ts";
+import type { Inventories } from "./inventories.ts";
 import { listedMembers, memberRows, quarrelEvents } from "./member-rows.ts";
 import { placedState } from "./placed-rows.ts";
 
 type Methods = "hosts" | "members" | "host-map" | "watch" | "leave";
 
-export function memberHandlers(deps: ApiDeps): Pick<ApiHandlers, Methods> {
+export function memberHandlers(deps: ApiDeps, inventories: Inventories): Pick<ApiHandlers, Methods> {
   const { self, hostName, membership } = deps;
   const far = new FarMigrations(deps);
   return {
-    hosts: () => memberRows(deps),
+    hosts: async () => {
+      const told = await inventories.all();
+      return (await memberRows(deps)).map((row) => {
+        const { freeMemoryBytes } = told.get(row.host) ?? {};
+        return freeMemoryBytes === undefined ? row : { ...row, freeMemoryBytes };
+      });
+    },
     members: async () => listedMembers(deps, await memberRows(deps)),
     "host-map": hostMaps(deps),
     watch: async (_, call) => {

@@ -22,7 +22,7 @@ export async function memberRows(deps: ApiDeps): Promise<MemberRow[]> {
     state: "alive",
     addresses: deps.addresses(),
     domains: await deps.domainCount(),
-    freeBytes: await deps.freeBytes(),
+    freeBytes: await deps.space.freeBytes(),
     incarnation: membership.incarnation,
     ...twiceFacts(membership, self),
     ...hostLabelFields(deps, self),

@@ -25,8 +25,14 @@ export type Traveller = {
   copies: readonly string[];
 };
 
-/** `silence`: why the host is not asked. */
-export type Destination = { host: string; hostName: string; freeBytes: number; silence?: string };
+/** `silence`: why the host is not asked. `replicaCount`: for a replica, how many of this host's VMs it keeps already. */
+export type Destination = {
+  host: string;
+  hostName: string;
+  freeBytes: number;
+  silence?: string;
+  replicaCount?: number;
+};
 
 /** A host's answer: it would take the VM. */
 export type Offer = { bytes: number; room: readonly RoomNeed[]; warnings: readonly string[] };
@@ -62,6 +68,7 @@ const GROUNDS = [
   "it lacks least of the disks",
   undefined,
   "it gets the fewest of these VMs",
+  "it has the most free memory",
   "it has the most free space",
 ];
 
@@ -137,7 +144,8 @@ class HostChoice<Vm extends Traveller, Made extends Offer> {
           Number(isPreferred?.(to.host, vm) === false),
           offer?.bytes ?? (copy < 0 ? Number.MAX_SAFE_INTEGER : copy),
           offer === undefined ? 1 + Number(to.freeBytes < vm.diskBytes) : 0,
-          draft.countOn(to.host),
+          draft.countOn(to.host) + (to.replicaCount ?? 0),
+          -memoryClassOf(offer),
           -to.freeBytes,
         ];
         return { to, offer, rank };
@@ -232,6 +240,12 @@ function hardestFirst(a: Traveller, b: Traveller): number {
     b.diskBytes - a.diskBytes ||
     (a.name < b.name ? -1 : 1)
   );
+}
+
+/** Free memory changes all the time, so only a host with about twice as much counts as better. */
+function memoryClassOf(offer: Offer | undefined): number {
+  const spareBytes = offer?.room.find(({ pool }) => pool === "memory")?.spareBytes ?? 0;
+  return Math.round(Math.log2(Math.max(1, spareBytes)));
 }
 
 function firstDifference(a: Option<unknown>, b: Option<unknown>): number {

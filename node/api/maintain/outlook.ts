@@ -28,7 +28,7 @@ type Request = Api["maintain-outlook"]["params"];
 /** `asker`: the host that would give the order. */
 export async function outlookOf(deps: ApiDeps, request: Request, asker: string): Promise<MaintenanceOutlook> {
   const whyNoneMoves = await deps.data().migrations.whyNoneMoves();
-  const asStandIn = { freeBytes: await deps.freeBytes(), ...(whyNoneMoves && { whyNoneMoves }) };
+  const asStandIn = { freeBytes: await deps.space.freeBytes(), ...(whyNoneMoves && { whyNoneMoves }) };
   if (request.hosts.length === 0) return { ...asStandIn, objections: [] };
   const facts = await memberFacts(deps);
   const objections: (Objection & { host: string })[] = [];

@@ -104,7 +104,7 @@ export class Metrics {
   }
 
   async #daemon(): Promise<MetricFamily[]> {
-    const { data, dataRestarts, startedAtMs, freeBytes } = this.#deps;
+    const { data, dataRestarts, startedAtMs, space } = this.#deps;
     const usages: Record<string, ProcessUsage | undefined> = {
       control: processUsage(),
       data: await data()
@@ -136,7 +136,7 @@ export class Metrics {
         "how often the data process died and was started again",
         dataRestarts(),
       ),
-      gauge("disk_free_bytes", "where new disks and replicas go", await freeBytes()),
+      gauge("disk_free_bytes", "where new disks and replicas go", await space.freeBytes()),
     ];
   }
 

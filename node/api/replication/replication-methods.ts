@@ -10,7 +10,7 @@ import { untilAborted } from "../../../storage/turns.ts";
 import type { Api, ApiHandlers, Protection } from "../../contract/api.ts";
 import { namedHost } from "../../contract/named-host.ts";
 import { pointsText } from "../../contract/replication-notes.ts";
-import { NodeError } from "../../errors/errors.ts";
+import type { NodeError } from "../../errors/errors.ts";
 import type { HeldPoint, HeldPoints } from "../../ipc/held-points.ts";
 import type { ApiDeps } from "../deps.ts";
 import { doubtNotes } from "../doubt-notes.ts";
@@ -32,9 +32,9 @@ export function replicationHandlers(deps: ApiDeps): Pick<ApiHandlers, "protect" 
       // If all replication ends, turn automatic failover off: without a replica, a lost lease would only stop the VM.
       if (one === undefined) await deps.failover.end(domain);
       const ended = await deps.data().replication.unprotect(domain, one?.host);
-      if (one !== undefined && ended.length === 0)
-        throw new NodeError("USAGE", { reason: `${name} is not replicated to ${one.hostName}` });
       const protection = await protectionOf(deps, domain);
+      if (one !== undefined && ended.length === 0)
+        return { domain, name, protection, notes: [`${name} was not replicated to ${one.hostName}`] };
       if (!hadFailover || protection.length > 0) return { domain, name, protection };
       const note =
         one === undefined

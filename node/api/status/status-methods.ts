@@ -1,6 +1,5 @@
 /** The control API's methods for the present state of the cluster, and for events and metrics. */
 
-import { statfs } from "node:fs/promises";
 import { hostPaths } from "../../config/host-paths.ts";
 import type { Api, ApiHandlers, DomainRow, Happening, Migration, Status } from "../../contract/api.ts";
 import type { statusMethods } from "../../contract/methods/status.ts";
@@ -8,6 +7,7 @@ import type { Health, WantCode } from "../../contract/schemas/status.ts";
 import { NodeError } from "../../errors/errors.ts";
 import { Acknowledgements } from "../acknowledgements.ts";
 import type { LastBackups } from "../backups/last-backups.ts";
+import { type Inventories, ownInventory } from "../cluster/inventories.ts";
 import { listedMembers, memberRows } from "../cluster/member-rows.ts";
 import { placedState } from "../cluster/placed-rows.ts";
 import type { ApiDeps } from "../deps.ts";
@@ -63,13 +63,14 @@ type Sources = {
   health: ClusterHealth;
   checks: OwnChecks;
   backups: LastBackups;
+  inventories: Inventories;
   notices: Notices;
   weakWays(): Promise<WeakWaysOfHost[]>;
 };
 
 export function statusHandlers(
   deps: ApiDeps,
-  { tried, health, checks, backups }: Pick<Sources, "tried" | "health" | "checks" | "backups">,
+  { tried, health, checks, backups, inventories }: Omit<Sources, "since" | "notices" | "weakWays">,
 ): Pick<ApiHandlers, Methods> {
   const since = new StateClock(deps);
   const acknowledgements = new Acknowledgements(hostPaths(deps.dataDir).acknowledged, deps.log);
@@ -82,6 +83,7 @@ export function statusHandlers(
     health,
     checks,
     backups,
+    inventories,
     notices,
     weakWays: clusterWeakWays(deps),
   };
@@ -92,7 +94,8 @@ export function statusHandlers(
       return partOfHealth({ ...here, checks: fitting(worstFirst(copies).map(brief)) }, only);
     },
     "weak-ways": () => ownWeakWays(deps),
-    "put-away": (params) => setSingleCopy(deps, params),
+    inventory: () => ownInventory(deps),
+    "put-away": (params) => setSingleCopy(deps, inventories, params),
     acknowledge: ({ domain }) => acknowledge(deps, sources, domain),
     acknowledged: async () =>
       [...(await acknowledgements.all())].flatMap(([domain, { failover }]) =>
@@ -115,13 +118,14 @@ export function statusHandlers(
 
 async function status(
   deps: ApiDeps,
-  { since, tried, health, checks, backups, notices, weakWays }: Sources,
+  { since, tried, health, checks, backups, inventories, notices, weakWays }: Sources,
 ): Promise<Status> {
-  const [told, ownChecks, lastBackups, gaps] = await Promise.all([
+  const [told, ownChecks, lastBackups, gaps, ofHosts] = await Promise.all([
     health.forStatus(),
     checks.list(),
     backups.of(() => true),
     deps.versions.survey(),
+    inventories.all(),
   ]);
   const domains = await withToldRestarts(deps, await domainRows(deps));
   return statusOf({
@@ -138,6 +142,7 @@ async function status(
     backups: lastBackups,
     told,
     gaps,
+    inventories: ofHosts,
     isExcluded: deps.recovery.isExcluded(),
   });
 }
@@ -162,7 +167,10 @@ async function localFacts(
   domains: readonly DomainRow[],
 ): Promise<Omit<StatusFacts, "stateSeconds">> {
   const members = listedMembers(deps, await memberRows(deps));
-  const { bavail, blocks, bsize } = await statfs(deps.dataDir);
+  const folders = await deps.space.folders();
+  const [disk = { freeBytes: 0, sizeBytes: 0 }] = folders.sort(
+    (a, b) => a.freeBytes / a.sizeBytes - b.freeBytes / b.sizeBytes,
+  );
   return {
     hostName: deps.hostName,
     now: new Date(),
@@ -171,7 +179,7 @@ async function localFacts(
     migrations: await unacknowledgedMigrations(deps, notices, domains),
     isSingleCopy: (domain) => deps.singleCopy.has(domain),
     http: { url: deps.httpUrl(), takenAddress: deps.httpTaken() },
-    disk: { freeBytes: bavail * bsize, sizeBytes: blocks * bsize },
+    disk,
     clock: clockFacts(deps),
     later: await laterStates(deps),
     self: deps.self,
@@ -234,9 +242,17 @@ function clockFacts({ clock, peers }: ApiDeps): ClockFacts {
 
 async function setSingleCopy(
   deps: ApiDeps,
+  inventories: Inventories,
   { domain: query, back = false }: Api["put-away"]["params"],
 ): Promise<Api["put-away"]["result"]> {
-  const found = rowCalled(await domainRows(deps), query, deps.self);
+  const rows = await domainRows(deps);
+  const isKnown = rows.some(({ id, name, state }) => state !== "gone" && (id === query || name === query));
+  const others = isKnown ? [] : [...(await inventories.all()).values()].flatMap((each) => each.unregistered);
+  const unregistered = others
+    .filter(({ name }) => name === query)
+    .map(({ uuid, name }) => ({ id: uuid, name }));
+  const [found = rowCalled(rows, query, deps.self), ...namesakes] = unregistered;
+  for (const { id } of namesakes) await deps.singleCopy.set(id, !back);
   await deps.singleCopy.set(found.id, !back);
   return { domain: found.id, name: found.name, isPutAway: !back };
 }

@@ -16,6 +16,7 @@ import type {
   TriedCopy,
   Want,
 } from "../../contract/api.ts";
+import type { Inventory } from "../../contract/schemas/hosts.ts";
 import { unlistedCount, unlistedNotice } from "../../contract/unlisted.ts";
 import { NodeError } from "../../errors/errors.ts";
 import { joinAgain } from "../../errors/excluded-remedies.ts";
@@ -42,6 +43,7 @@ import { foreignPaths } from "./foreign-paths.ts";
 import { hangingDisks } from "./hanging-disks.ts";
 import { missingReplicas } from "./missing-replicas.ts";
 import { silentDataProcess } from "./silent-data-process.ts";
+import { unregisteredVms } from "./unregistered-vms.ts";
 import { untrackedWrites } from "./untracked-writes.ts";
 import { versionGaps } from "./version-gaps.ts";
 import { closedPorts, missingWays, singleRelayRisks } from "./way-problems.ts";
@@ -62,8 +64,10 @@ export type StatusFacts = {
   isSingleCopy(domain: string): boolean;
   /** This host's HTTP interface. `takenAddress`: its configured address, while another program has that port. */
   http?: { url: string | undefined; takenAddress: string | undefined };
-  /** Free space and size of the file system that holds this host's virtual disks. */
-  disk: { freeBytes: number; sizeBytes: number };
+  /** The fuller one of this host's data folder and its folder for arriving disks. */
+  disk: { freeBytes: number; sizeBytes: number; folder?: string };
+  /** By the host's id. */
+  inventories?: ReadonlyMap<string, Inventory>;
   clock?: ClockFacts;
   /** IP addresses whose network path drops large packets (an MTU problem). */
   narrowPaths?: readonly string[];
@@ -280,7 +284,7 @@ const RULES: readonly ((facts: StatusFacts) => Want[])[] = [
   ({ members }) => [unlistedNotice(members) ?? []].flat(),
   narrowPath,
   closedPorts,
-  ({ hostName, disk: { freeBytes, sizeBytes } }) => {
+  ({ hostName, disk: { freeBytes, sizeBytes, folder } }) => {
     if (freeBytes >= sizeBytes * FREE_SHARE_MIN) return [];
     const percent = Math.floor((freeBytes / sizeBytes) * 100);
     return [
@@ -288,7 +292,7 @@ const RULES: readonly ((facts: StatusFacts) => Want[])[] = [
         code: "DISK_NEARLY_FULL",
         isUrgent: false,
         host: hostName,
-        says: `${percent} % of the disk of ${hostName} is free; when it is full, guests' writes wait`,
+        says: `${percent} % of the disk of ${hostName} is free${folder === undefined ? "" : `, in ${folder}`}; when it is full, guests' writes wait`,
         remedy: `\`sojourn purge\` on ${hostName} lists unused files. If \`sojourn replicas\` shows a replica there that you do not need, end its replication on the VM's host; then \`sojourn destroy NAME --purge\` on ${hostName} deletes it, with its recovery points`,
       },
     ];
@@ -302,6 +306,7 @@ const RULES: readonly ((facts: StatusFacts) => Want[])[] = [
   lateCopies,
   backupProblems,
   missingReplicas,
+  unregisteredVms,
 ];
 
 /** Reports guests whose writes wait for free space. */

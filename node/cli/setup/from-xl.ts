@@ -70,6 +70,26 @@ export async function readXlDomain(
   return { ...(await importFile(file, { ...options, macs })), runningAs: guest.name };
 }
 
+/** Returns the VM's name in an xl configuration; undefined if the file cannot be read. */
+export function nameInFile(file: string): string | undefined {
+  const name = quietly(() => parseXlSyntax(readConfiguration(file)))?.findLast(
+    ({ key }) => key === "name",
+  )?.value;
+  return typeof name === "string" ? name : undefined;
+}
+
+/** Returns the configuration of the guest with this name. Throws USAGE unless the folder has exactly one. */
+export async function fileOfGuest(name: string, folder = "/etc/xen"): Promise<string> {
+  const files = (await namesIn(folder))
+    .filter((each) => /\.(?:cfg|conf)$/.test(each))
+    .map((each) => join(folder, each))
+    .filter((file) => nameInFile(file) === name);
+  if (files.length === 1) return files[0]!;
+  const found =
+    files.length === 0 ? `no file in ${folder} configures` : `${files.sort().join(" and ")} configure`;
+  throw new NodeError("USAGE", { reason: `${found} ${name}: name its file with --from-xl` });
+}
+
 /**
  * Reads xl's defaults. If the file cannot be read, returns none: that is a problem of xl, and the VM can be taken over
  * anyway.

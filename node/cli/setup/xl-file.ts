@@ -6,6 +6,12 @@ import { NodeError } from "../../errors/errors.ts";
 
 const SUFFIX = ".before-sojourn";
 
+/** Returns the new path of a file that `withoutXlFile` has renamed; undefined if it has not. */
+export function asideOf(file: string): string | undefined {
+  const aside = `${file}${SUFFIX}`;
+  return !existsSync(file) && existsSync(aside) ? aside : undefined;
+}
+
 /**
  * Runs `register` while the file has another name, and gives the name back if that fails. The daemon goes on if this
  * process is killed, so the file is renamed first. `register` gets the new path; undefined if the file is a pipe.

@@ -146,6 +146,10 @@ export const domainMethods = {
     params: create,
     result: Done.extend({
       notes: Texts.describe("how the new VM differs from the request").exactOptional(),
+      wasRegistered: z
+        .literal(true)
+        .describe("only from the command: it has changed nothing")
+        .exactOptional(),
     }),
     audited: ["hypervisor", "memoryBytes", "vbds"],
   }),

@@ -4,6 +4,7 @@ import { z } from "zod";
 import { noParams, reference } from "../fields.ts";
 import { method } from "../method.ts";
 import { PastFailover, Restart } from "../schemas/failover.ts";
+import { Inventory } from "../schemas/hosts.ts";
 import { MetricFamily } from "../schemas/metrics.ts";
 import { Happening } from "../schemas/records.ts";
 import { Health, HealthPart, Status } from "../schemas/status.ts";
@@ -33,7 +34,14 @@ export const statusMethods = {
     audited: false,
     isOpenToMembers: true,
   }),
-  /** Silences the `status` warning that the VM has only one copy. `back` turns the warning on again. */
+  /** Returns this host's free memory, and its hypervisors' VMs that are not registered. */
+  inventory: method({
+    params: noParams,
+    result: Inventory,
+    audited: false,
+    isOpenToMembers: true,
+  }),
+  /** Silences the `status` warning that the VM has only one copy, or is not registered. `back` turns the warning on again. */
   "put-away": method({
     params: z.strictObject({ domain: reference, back: z.boolean().exactOptional() }),
     result: z.strictObject({ domain: z.string(), name: z.string(), isPutAway: z.boolean() }),

@@ -2,6 +2,7 @@
 
 import { z } from "zod";
 import { DomainRowState } from "./domains.ts";
+import { Revocation } from "./hosts.ts";
 import { Count, GenerationNumber, Seconds, Time } from "./values.ts";
 
 /** An invitation to the cluster. `token` is shown only once, and only the host that made it stores it. */
@@ -61,6 +62,7 @@ export const Left = z.strictObject({
 });
 
 export const Revoked = z.strictObject({
+  earlier: Revocation.describe("only if the host was revoked already").exactOptional(),
   host: z.string(),
   hostName: z.string(),
   members: Count,

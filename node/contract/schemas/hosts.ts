@@ -22,6 +22,16 @@ export const HostInfo = z.strictObject({
 });
 export type HostInfo = z.infer<typeof HostInfo>;
 
+/** The facts about a host that only the host itself has. */
+export const Inventory = z.strictObject({
+  freeMemoryBytes: Bytes.describe("the memory that is free for guests, if that is known").exactOptional(),
+  unregistered: z
+    .array(z.strictObject({ hypervisor: z.string(), name: z.string(), uuid: z.string() }))
+    .readonly()
+    .describe("libvirt's VMs and Xen's running guests that Sojourn does not know"),
+});
+export type Inventory = z.infer<typeof Inventory>;
+
 /** The member that revoked a host, and why. */
 export const Revocation = z.strictObject({ byName: z.string(), reason: z.string() });
 export type Revocation = z.infer<typeof Revocation>;
@@ -48,7 +58,8 @@ export const HostRow = z.strictObject({
     .describe("unknown: a listed member that this host never heard of; revoked: no longer a member"),
   addresses: z.array(z.string()).readonly(),
   domains: Count.exactOptional(),
-  freeBytes: Bytes.exactOptional(),
+  freeBytes: Bytes.describe("the free space where the disks of arriving VMs go").exactOptional(),
+  freeMemoryBytes: Bytes.describe("only from `hosts`: the memory that is free for guests").exactOptional(),
   roundTripMs: Milliseconds.exactOptional(),
   way: Way.describe("absent if the host is not alive, or was not dialled yet").exactOptional(),
   ...HostLabelFields.shape,

@@ -27,6 +27,7 @@ export const WantCode = z.enum([
   "MIGRATION_STUCK",
   "SETTING_DOUBTFUL",
   "DOMAINS_UNLISTED",
+  "DOMAIN_UNREGISTERED",
   "PATH_NARROW",
   "PORTS_NOT_OPENED",
   "NO_WAY",

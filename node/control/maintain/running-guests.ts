@@ -4,14 +4,12 @@ import { readdir, readFile, readlink } from "node:fs/promises";
 import { basename } from "node:path";
 import { errnoOf } from "../../../storage/errors.ts";
 import { xenRole } from "../../hypervisors/xen/dom0.ts";
-import { parseXlList } from "../../hypervisors/xen/xl-list.ts";
+import { isOrdinaryGuest, parseXlList } from "../../hypervisors/xen/xl-list.ts";
 import { QUICK_MS, runProgram } from "../../system/run.ts";
 
 const QEMU = /^(?:qemu-system-\w+|qemu-kvm|kvm)$/;
 /** With the value `help`, these options make QEMU print a list and end. */
 const LISTS = ["-L", "-cpu", "-machine"];
-/** Xen's own helpers: stub domains for device models, and the store. */
-const XEN_HELPER = /-dm$|^Xenstore$/;
 
 /** Returns the guests' names. `xl` is the path of that program. */
 export async function runningGuests(xl: string): Promise<string[]> {
@@ -24,7 +22,7 @@ export async function runningGuests(xl: string): Promise<string[]> {
 async function xenGuests(xl: string): Promise<string[]> {
   const list = await runProgram(xl, ["list", "-v"], { timeoutMs: QUICK_MS, closesDescriptors: true });
   return parseXlList(list)
-    .filter(({ domid, name, isDying }) => domid !== 0 && !isDying && !XEN_HELPER.test(name))
+    .filter(isOrdinaryGuest)
     .map(({ name }) => name);
 }
 

@@ -190,6 +190,11 @@ export class HostDomains {
     const { metadata } = this.#deps;
     const hypervisor = this.hypervisorFor(params);
     const namesake = await metadata.domains.find(params.name);
+    const twin = (await twinsOf(metadata, hypervisor, { ...params, id: "" })).find(
+      ({ state, owner, name }) => state !== "gone" && (owner === this.#deps.self || name === params.name),
+    );
+    if (twin !== undefined)
+      throw new NodeError("DOMAIN_EXISTS", { name: twin.name, domain: twin.id, isRegistered: true });
     if (namesake !== undefined && namesake.name === params.name && namesake.state !== "gone") {
       throw new NodeError("DOMAIN_EXISTS", { name: params.name, domain: namesake.id });
     }

@@ -4,19 +4,23 @@ import { setTimeout as pause } from "node:timers/promises";
 import { hangingAmong } from "../../../storage/files/hanging-disks.ts";
 import type { Metadata } from "../../../storage/metadata/metadata.ts";
 import type { DomainRecord, VbdRecord } from "../../../storage/metadata/records.ts";
-import { type DomainStatus, isOff } from "../../hypervisors/hypervisor.ts";
+import type { Inventory } from "../../contract/schemas/hosts.ts";
+import { type DomainStatus, type Hypervisor, isOff } from "../../hypervisors/hypervisor.ts";
 import type { DomainReport, FullDomainReport, ReportRequest, StatusSide } from "../../ipc/data-side.ts";
 import { type ProcessUsage, processUsage } from "../../system/process-usage.ts";
 import { fullDisksOf, fullPathsOf } from "../domains/disks/full-disks.ts";
 import { LackingBlocks } from "../domains/disks/lacking-blocks.ts";
+import { unregisteredVms } from "../domains/guests/unregistered.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
 import type { Migrations } from "../migration/migrations.ts";
 import type { Readers } from "../readers.ts";
 import type { Replication } from "../replication/replication.ts";
+import { availableMemoryBytes } from "../transfer/reception-room.ts";
 
 export type StatusServiceDeps = {
   metadata: Metadata;
   domains: HostDomains;
+  hypervisors: ReadonlyMap<string, Hypervisor>;
   migrations: Migrations;
   replication: Replication;
   readers: Pick<Readers, "domains">;
@@ -147,6 +151,17 @@ export class StatusService implements StatusSide {
     const exported = jobs.list(["backup", "export"]).map(({ id }) => id);
     // The backup of a VM that is off has neither a job nor a pin.
     return { restored, read: [...new Set([...exported, ...jobs.pinned(), ...this.#deps.readers.domains()])] };
+  }
+
+  async inventory(): Promise<Inventory> {
+    const hypervisors = [...this.#deps.hypervisors.values()];
+    // Xen's guests do not share the memory of dom0.
+    const own = hypervisors.find(({ freeMemoryBytes }) => freeMemoryBytes !== undefined);
+    const [freeMemoryBytes, unregistered] = await Promise.all([
+      (own?.freeMemoryBytes?.() ?? availableMemoryBytes()).catch(() => undefined),
+      unregisteredVms(this.#deps.metadata, hypervisors),
+    ]);
+    return { ...(freeMemoryBytes !== undefined && { freeMemoryBytes }), unregistered };
   }
 
   async usage(): Promise<ProcessUsage> {

@@ -224,7 +224,7 @@ export class ReceptionRoom {
 }
 
 /** The kernel's estimate of the memory that new processes can have without swapping; undefined where it has none. */
-async function availableMemoryBytes(): Promise<number | undefined> {
+export async function availableMemoryBytes(): Promise<number | undefined> {
   // A sandbox may hide the file.
   const text = await readFile("/proc/meminfo", "utf8").catch(() => "");
   const found = /^MemAvailable:\s+(\d+) kB$/m.exec(text);

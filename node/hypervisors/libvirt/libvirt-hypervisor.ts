@@ -72,6 +72,7 @@ import { LibvirtRestingDomains } from "./resting-domains.ts";
 import { settingsUnlessSelinux } from "./selinux-policy.ts";
 import type { LibvirtSockets } from "./sockets.ts";
 import { checkHere, refuseUnguarded, surveyed } from "./survey.ts";
+import { isTrialGuest } from "./trial-xml.ts";
 import { parseXml, textAt } from "./xml.ts";
 
 export type LibvirtHypervisorOptions = {
@@ -356,6 +357,11 @@ export class LibvirtHypervisor implements Hypervisor, Adoption, Compatibility, M
   }
 
   /** Returns the path for an arriving disk. It names Sojourn and the VM, because users see it in libvirt's pools. */
+  async listVms(): Promise<readonly { name: string; uuid: string }[]> {
+    const { libvirt, elsewhere } = this.#deps;
+    return (await libvirt.domains()).filter((vm) => !isTrialGuest(vm) && !elsewhere.mayBeElsewhere(vm.uuid));
+  }
+
   howToChange({ name, config }: Pick<DomainSpec, "name" | "config">): string {
     const { uuid, xml } = parseLibvirtConfig(config);
     const edit = toType`virsh edit ${xml === "" ? uuid : textAt(parseXml(xml), "name")}`;

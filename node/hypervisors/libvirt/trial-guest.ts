@@ -28,7 +28,7 @@ import { unpacked } from "./firmware-state.ts";
 import { forThisHost } from "./host-parts.ts";
 import type { Libvirt } from "./libvirt.ts";
 import { LibvirtSockets, type ServeExports } from "./sockets.ts";
-import { trialXml } from "./trial-xml.ts";
+import { trialNameOf, trialXml } from "./trial-xml.ts";
 
 export type LibvirtTrialDeps = {
   libvirt: Libvirt;
@@ -72,7 +72,7 @@ export class LibvirtTrialGuest implements TrialGuest {
       selinuxMode() === "off"
         ? folder.streamPath("serial")
         : join(libvirt.socketFolder, "qemu", `sojourn-${uuid}`);
-    const machine = { uuid, name: `${name}-${uuid.slice(0, 8)}`, files, overlays, nvram, serialPath, bridge };
+    const machine = { uuid, name: trialNameOf({ name, uuid }), files, overlays, nvram, serialPath, bridge };
     const transient = await libvirt.createTransient(trialXml(forThisHost(definition || xml, {}), machine));
     this.#ends.push(() => transient.close());
     const { exports: socketPath } = await new LibvirtSockets(libvirt, serveExports).of(uuid);

@@ -91,3 +91,14 @@ function emptyTpm(tpm: XmlTree): XmlTree {
   const backend = treeOf("backend", { type: "emulator", version });
   return treeOf("tpm", { model: tpm.attributes.model ?? "tpm-tis" }, [backend]);
 }
+
+type Named = { name: string; uuid: string };
+
+/** Returns libvirt's name for a test boot's guest. */
+export function trialNameOf({ name, uuid }: Named): string {
+  return `${name}-${uuid.slice(0, 8)}`;
+}
+
+export function isTrialGuest({ name, uuid }: Named): boolean {
+  return name.endsWith(trialNameOf({ name: "", uuid }));
+}

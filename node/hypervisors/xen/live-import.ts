@@ -11,6 +11,7 @@ import { mkdir } from "node:fs/promises";
 import { join } from "node:path";
 import { z } from "zod";
 import { messageOf } from "../../../protocol/errors.ts";
+import { namesIn } from "../../../storage/files/missing.ts";
 import { NodeError } from "../../errors/errors.ts";
 import { JsonFile } from "../../system/json-file.ts";
 import { formatSize } from "../../system/sizes.ts";
@@ -25,7 +26,7 @@ import { XenOutgoingMemory } from "./outgoing-memory.ts";
 import { asOurs, mismatchOf, parseRunningConfig } from "./running-config.ts";
 import type { Xl } from "./xl.ts";
 import { INCOMING_SUFFIX } from "./xl-handshake.ts";
-import { SHUTDOWN, type XenDomain } from "./xl-list.ts";
+import { isOrdinaryGuest, SHUTDOWN, type XenDomain } from "./xl-list.ts";
 import { XlMigrate } from "./xl-migrate.ts";
 import { signalMonitor } from "./xl-monitor.ts";
 
@@ -65,6 +66,13 @@ export class XenLiveImport implements LiveImport {
   constructor(deps: LiveImportDeps) {
     this.#deps = deps;
     this.#notes = new JsonFile(join(deps.runDir, "xl-imports.json"), { schema: Notes, empty: {} });
+  }
+
+  async listVms(): Promise<XenDomain[]> {
+    const { xl, runDir } = this.#deps;
+    // A test boot has a folder, and so has a VM that is arriving.
+    const ours = new Set(await namesIn(runDir));
+    return (await xl.list()).filter((guest) => isOrdinaryGuest(guest) && !ours.has(guest.uuid));
   }
 
   unfinished(): string[] {

@@ -17,6 +17,11 @@ export type XenDomain = {
   reason: number | undefined;
 };
 
+/** False for dom0, for a domain that is ending, and for Xen's own helpers: stub domains and the store. */
+export function isOrdinaryGuest({ domid, name, isDying }: XenDomain): boolean {
+  return domid !== 0 && !isDying && !/-dm$|^Xenstore$/.test(name);
+}
+
 /** Xen's shutdown reasons. `softReset`: the guest's kernel starts another one, with the memory as it is. */
 export const SHUTDOWN = { poweroff: 0, reboot: 1, suspend: 2, crash: 3, watchdog: 4, softReset: 5 } as const;
 

@@ -21,6 +21,7 @@ export type TestDaemon = AsyncDisposable & {
 const METHODS: { [M in ApiMethod]: true } = {
   info: true,
   hosts: true,
+  inventory: true,
   members: true,
   "host-map": true,
   networks: true,

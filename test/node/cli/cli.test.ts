@@ -57,9 +57,9 @@ describe("in the tables for people", () => {
   test("`hosts` shows each host's state, free disk space and address", async () => {
     const { stdout } = await runSojourn(["hosts"], looking);
     expect(stdout).toMatchInlineSnapshot(`
-      "HOST               STATE    VMS  FREE DISK  ROUND TRIP  SEEN BY          ADDRESS
-      alpha (this host)  alive      1     512MiB           -  alpha, now       /ip4/127.0.0.1/tcp/7000/p2p/12D3KooWAlpha
-      beta               suspect    -          -      1.5 ms  alpha, 12 s ago  -
+      "HOST               STATE    VMS  FREE MEMORY  FREE DISK  ROUND TRIP  SEEN BY          ADDRESS
+      alpha (this host)  alive      1            -     512MiB           -  alpha, now       /ip4/127.0.0.1/tcp/7000/p2p/12D3KooWAlpha
+      beta               suspect    -            -          -      1.5 ms  alpha, 12 s ago  -
       "
     `);
   });
@@ -299,7 +299,10 @@ describe("with a wrong command line", () => {
 
   test("a command whose parameters the daemon refuses exits with 2, too", async () => {
     await using daemon = await startTestDaemon({});
-    const { code, stderr } = await runSojourn(["create", "../web", "--memory", "1MiB"], daemon);
+    const { code, stderr } = await runSojourn(
+      ["create", "../web", "--hypervisor", "wasm", "--memory", "1MiB"],
+      daemon,
+    );
     expect(code).toBe(2);
     expect(stderr).toMatch(/the VM's name "..\/web" must begin with a letter or digit.*\(USAGE\)/);
   });

@@ -126,24 +126,24 @@ describe("with `sojourn create`", () => {
       },
     );
 
-    test("a new disk gets a test guest, which says so where real machines can run", async () => {
-      const args = ["create", "srv", "--memory", "1GiB", "--disk", "root=1GiB"];
-      for (const [hypervisors, more, note] of [
-        [
-          ["qemu", "wasm"],
-          [],
-          "`sojourn destroy srv --purge --only-copy`, then create it with --hypervisor qemu\n",
-        ],
-        [["qemu", "wasm"], ["--hypervisor", "wasm"], ""],
-        [["wasm"], [], ""],
-      ] as const) {
-        const seen: Api["create"]["params"][] = [];
-        await using daemon = await daemonOf([...hypervisors], seen);
-        const { code, stdout } = await runSojourn([...args, ...more], daemon);
-        expect({ code, seen }).toMatchObject({ code: 0, seen: [{ hypervisor: "wasm" }] });
-        expect(stdout.includes("this is a test guest")).toBe(note !== "");
-        expect(stdout).toContain(note);
-      }
+    test.each([
+      [["qemu", "wasm"], [], "add --hypervisor wasm; for a real machine, add --hypervisor qemu"],
+      [["libvirt", "wasm"], [], "with virt-install, then register it with --from-libvirt"],
+      [["libvirt", "wasm"], ["--hypervisor", "libvirt"], "with virt-install"],
+      [["qemu", "wasm"], ["--config", '{"cpus": 2}'], "which hypervisor"],
+      [["qemu", "wasm"], ["--hypervisor", "wasm"], ""],
+      [["qemu", "wasm"], ["--workload", "idle"], ""],
+      [["qemu", "wasm"], ["--config", '{"opsPerSecond": 2}'], ""],
+      [["wasm"], [], ""],
+    ])("a host with %j makes a test guest only if asked: %j", async (hypervisors, more, refusal) => {
+      const seen: Api["create"]["params"][] = [];
+      await using daemon = await daemonOf(hypervisors, seen);
+      const args = ["create", "srv", "--memory", "1GiB", "--disk", "root=1GiB", ...more];
+      const { code, stderr } = await runSojourn(args, daemon);
+      expect(stderr).toContain(refusal);
+      expect({ code, seen }).toMatchObject(
+        refusal ? { code: 2, seen: [] } : { code: 0, seen: [{ hypervisor: "wasm" }] },
+      );
     });
 
     test.each([[["wasm"]], [["qemu", "wasm", "xen"]]])(

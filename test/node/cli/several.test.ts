@@ -98,6 +98,10 @@ test("`migrate` counts a VM that is there already as arrived, and exits with the
     },
   });
   expect(await type(daemon, "migrate web mail --to beta")).toMatchObject({ code: 0 });
+  expect(await type(daemon, "migrate id-of-mail beta")).toMatchObject({
+    code: 0,
+    stdout: "mail is on beta already\n",
+  });
   const { code, stdout } = await type(daemon, "migrate web db mail beta");
   expect([code, stdout.split("\n").at(-2)]).toEqual([4, "2 of 3 VMs arrived; failed: db"]);
 });
@@ -138,20 +142,29 @@ test("labels select the VMs that have all of them, and a partial list is no succ
   expect(await type(daemon, line)).toMatchObject({ code: 1, stderr: expect.stringContaining("partial") });
 });
 
-test("a VM that is off counts as stopped among several, but not alone", async () => {
+test("a VM that is off counts as stopped", async () => {
   await using daemon = await daemonWith({
     stop: ({ domain }) =>
       Promise.reject(new NodeError("DOMAIN_STATE", { domain, state: "shutoff", wanted: "running" })),
   });
-  expect([(await type(daemon, "stop web db")).code, (await type(daemon, "stop db")).code]).toEqual([0, 1]);
+  expect([(await type(daemon, "stop web db")).code, (await type(daemon, "stop id-of-db")).code]).toEqual([
+    0, 0,
+  ]);
 });
 
-test("a replication that has ended already counts as ended among several, but not alone", async () => {
+test("`protect --all` takes every VM; with --on, not those of that host", async () => {
+  const asked: string[] = [];
   await using daemon = await daemonWith({
-    unprotect: () => Promise.reject(new NodeError("USAGE", { reason: "web is not replicated to beta" })),
+    hosts: () => [alpha, beta],
+    protect: ({ domain }) => {
+      asked.push(domain);
+      return { domain, name: domain, protection: [] };
+    },
   });
-  expect((await type(daemon, "protect web db --off beta")).code).toBe(0);
-  expect((await type(daemon, "protect web --off beta")).code).toBe(2);
+  const { code, stdout } = await type(daemon, "protect --all --on beta");
+  expect({ code, asked }).toEqual({ code: 0, asked: ["id-of-db", "id-of-web"] });
+  expect(stdout).toContain("`sojourn protect mail --auto` chooses another host");
+  expect((await type(daemon, "protect web --all --auto")).code).toBe(2);
 });
 
 test("`check` fails if one VM's check finds damage", async () => {

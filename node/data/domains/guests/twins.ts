@@ -10,7 +10,7 @@ import type { Hypervisor } from "../../../hypervisors/hypervisor.ts";
 export async function twinsOf(
   { domains }: Pick<Metadata, "domains">,
   hypervisor: Pick<Hypervisor, "manager">,
-  record: DomainRecord,
+  record: Pick<DomainRecord, "id" | "hypervisor" | "config">,
 ): Promise<DomainRecord[]> {
   const uuid = hypervisor.manager?.uuidOf(record.config);
   if (uuid === undefined) return [];

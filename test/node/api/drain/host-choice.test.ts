@@ -121,3 +121,23 @@ test("500 VMs spread evenly over 200 hosts, with one request for each VM", async
 test("a warning that all hosts give does not make the plan ask them all", async () => {
   expect((await plan(many(200, { warnings: ["old CPU"] }), [{}])).requests).toBe(5);
 });
+
+test("among equal hosts, a VM goes to the one with much more free memory", async () => {
+  const choice = await chooseHosts(
+    {
+      hosts: ["beta", "gamma"].map((host) => ({
+        host,
+        hostName: host,
+        freeBytes: host === "beta" ? 99 * GIB : 9 * GIB,
+      })),
+      groups: new Groups(),
+      labelsOf: () => ({ labels: {} }),
+      ask: async (_, { host }) => {
+        const room = [{ pool: "memory", bytes: GIB, spareBytes: (host === "beta" ? 2 : 30) * GIB }];
+        return { bytes: GIB, room, warnings: [] };
+      },
+    },
+    [{ id: "web", name: "web", memoryBytes: GIB, diskBytes: GIB, requires: {}, copies: [] }],
+  );
+  expect(choice.get("web")).toMatchObject({ to: { host: "gamma" }, why: "it has the most free memory" });
+});

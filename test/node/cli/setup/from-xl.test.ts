@@ -11,8 +11,9 @@ import {
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { afterEach, beforeEach, describe, expect, it } from "vitest";
-import { readXlDomain } from "../../../../node/cli/setup/from-xl.ts";
+import { fileOfGuest, readXlDomain } from "../../../../node/cli/setup/from-xl.ts";
 import type { CreateParams } from "../../../../node/contract/api.ts";
+import { domainDetail } from "../../api/samples.ts";
 import { startTestDaemon } from "../../api/test-daemon.ts";
 import { runSojourn } from "../run-sojourn.ts";
 
@@ -214,6 +215,34 @@ describe("with `sojourn create --from-xl`", () => {
     expect(asked.map(({ config }) => JSON.parse(config).type)).toEqual(["pv", "pvh"]);
     const { code, stderr } = await runSojourn(["create", "web", "--type", "pvh"], daemon);
     expect({ code, said: stderr.includes("--from-xl") }).toEqual({ code: 2, said: true });
+  });
+
+  it("`create --from-xl` registers several files, and can be repeated", async () => {
+    const other = join(folder, "db.cfg");
+    writeFileSync(other, TEXT.replaceAll("web", "db"));
+    const created: string[] = [];
+    await using daemon = await startTestDaemon({
+      create: ({ name }) => {
+        created.push(name);
+        return { domain: `id-${name}`, name, state: "running" };
+      },
+      show: ({ domain }) => ({ ...domainDetail, name: domain }),
+    });
+    const args = ["create", "--from-xl", file, "--from-xl", other];
+    expect(await runSojourn(args, daemon)).toMatchObject({ code: 0 });
+    expect(await runSojourn(args, daemon)).toMatchObject({
+      code: 0,
+      stdout: "web is registered already\ndb is registered already\n2 of 2 VMs registered\n",
+    });
+    expect(await runSojourn([...args, "mail"], daemon)).toMatchObject({ code: 2 });
+    expect(created).toEqual(["web", "db"]);
+  });
+
+  it("`create --all` takes a guest's file only if no other one has its name", async () => {
+    expect(await fileOfGuest("web", folder)).toBe(file);
+    await expect(fileOfGuest("db", folder)).rejects.toThrow("no file in");
+    writeFileSync(join(folder, "old.cfg"), TEXT);
+    await expect(fileOfGuest("web", folder)).rejects.toThrow("name its file with --from-xl");
   });
 
   it("`create --from-xl` refuses an option for something that the file says already", async () => {

@@ -47,6 +47,8 @@ function ending(verb: string, weight: number): Action {
       if (step.words.includes("--purge")) return deleteCopy(operator, step);
       const wasRunning = model.isRunning;
       if (!(await operator.succeeds(step, { mustWork: wasRunning && model.isWellOwner(step.host) }))) return;
+      // `stop` changes nothing of a VM that is off.
+      if (verb === "stop" && isOff(model) && !model.vm.isPaused) return;
       model.vm.state = "shutoff";
       model.vm.isDrained = false;
       if (wasRunning) for (const host of receivers(operator)) await untilPoint(operator, host, 0);
@@ -106,7 +108,7 @@ const migrate: Action = {
     const to = hasMoved && named === "--auto" ? (await operator.show(step.host)).hostName : named;
     if (model.hasOwner)
       operator.guest.settle((await filesOn(operator, hasMoved ? to : model.vm.owner)) ?? new Map());
-    if (!hasMoved) return;
+    if (!hasMoved || to === model.vm.owner) return;
     placement.checkMove(to);
     if (step.words.includes("--drop-points")) model.giveUp(to);
     model.movedTo(to);
