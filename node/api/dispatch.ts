@@ -6,10 +6,18 @@
 
 import { explainIssues } from "../../protocol/issue-words.ts";
 import type { Answer, Answerer, Call, Client } from "../contract/answerer.ts";
-import type { Api, ApiErrorBody, ApiHandlers, ApiMethod, AskedChange } from "../contract/api.ts";
+import type {
+  Api,
+  ApiCall,
+  ApiErrorBody,
+  ApiHandlers,
+  ApiMethod,
+  AskedChange,
+  NamedHost,
+} from "../contract/api.ts";
 import { type ChangeEnding, changeOf, doneEnding, failedEnding } from "../contract/audited-calls.ts";
 import { callerKey } from "../contract/caller-name.ts";
-import { isApiMethod, METHODS } from "../contract/methods.ts";
+import { isApiMethod, isForwardedByContract, METHODS } from "../contract/methods.ts";
 import { Allowance } from "../control/peers/allowance.ts";
 import { controlError } from "../errors/control-errors.ts";
 import { nodeErrorOf } from "../errors/told-errors.ts";
@@ -66,9 +74,16 @@ export class Dispatcher implements Answerer {
 
   /** Runs the method. If the method changes something, the audit log gets the result, even if the client has gone. */
   async #recorded(method: ApiMethod, given: unknown, client: Client): Promise<unknown> {
-    const parsed = METHODS[method].params.safeParse(given ?? {});
+    const { params, onHost } = splitOnHost(method, given ?? {}, client);
+    const parsed = METHODS[method].params.safeParse(params);
     const asked = changeOf(parsed.success ? { method, params: parsed.data } : { method }, client);
     const record = asked && this.#audit.begin(asked);
+    let where: Partial<ChangeEnding> = {};
+    const forwardedTo = (host: NamedHost): void => {
+      if (asked === undefined) return;
+      where = { parameters: { ...asked.parameters, onHost: host.hostName } };
+      client.onForwarded?.(host);
+    };
     try {
       client.permit?.(method);
       const isFromNetwork = asked !== undefined && client.from !== "local";
@@ -78,22 +93,35 @@ export class Dispatcher implements Answerer {
       if (!parsed.success) {
         throw controlError({ code: "CONTROL_BAD_PARAMS", method, reason: explainIssues(parsed.error) });
       }
-      const result = await this.#run(method, parsed.data, client);
-      record?.(doneEnding(result));
+      const { caller, emit, userLeft } = client;
+      const signal = userLeft === undefined ? client.signal : AbortSignal.any([client.signal, userLeft]);
+      const call = { caller, emit, signal, forwardedTo, ...(onHost !== undefined && { onHost }) };
+      const result = await this.#run(method, parsed.data, call);
+      record?.({ ...where, ...doneEnding(result) });
       return result;
     } catch (cause) {
-      record?.(failedEnding(errorBodyOf(cause)));
+      record?.({ ...where, ...failedEnding(errorBodyOf(cause)) });
       throw cause;
     }
   }
 
-  async #run<M extends ApiMethod>(
-    method: M,
-    params: Api[M]["params"],
-    { caller, emit, signal }: Client,
-  ): Promise<unknown> {
-    return this.#handlers[method](params, { caller, emit, signal });
+  async #run<M extends ApiMethod>(method: M, params: Api[M]["params"], call: ApiCall<M>): Promise<unknown> {
+    return this.#handlers[method](params, call);
   }
+}
+
+/**
+ * Takes `onHost` out of the parameters. Only a user of this host may name a host. For other callers it stays, and the
+ * method's schema refuses it.
+ */
+function splitOnHost(
+  method: ApiMethod,
+  given: unknown,
+  { caller }: Client,
+): { params: unknown; onHost?: string } {
+  const { onHost, ...params } = given as { onHost?: unknown };
+  const isNamed = typeof onHost === "string" && caller.kind === "user" && isForwardedByContract(method);
+  return isNamed ? { params, onHost } : { params: given };
 }
 
 function errorBodyOf(cause: unknown): ApiErrorBody {

@@ -23,6 +23,7 @@ import { travellingHandlers } from "./domains/travelling-methods.ts";
 import { drainHandlers } from "./drain/drain-methods.ts";
 import { exportHandlers } from "./export/export-methods.ts";
 import { failoverHandlers } from "./failover/failover-methods.ts";
+import { withForwarding } from "./forwarding.ts";
 import { ClusterHealth } from "./health/cluster-health.ts";
 import { knownCheckHandlers, OwnChecks } from "./health/known-checks.ts";
 import { labelHandlers } from "./labels/label-methods.ts";
@@ -37,6 +38,10 @@ import { statusHandlers } from "./status/status-methods.ts";
 import { trialHandlers } from "./trials/trial-methods.ts";
 import { TriedCopies } from "./trials/tried-copies.ts";
 import { withTypedNames } from "./typed-names.ts";
+
+function forwardingWithTypedNames(deps: ApiDeps, own: ApiHandlers): ApiHandlers {
+  return withTypedNames(deps, withForwarding(deps, own));
+}
 
 export function apiHandlers(deps: ApiDeps): ApiHandlers {
   const own = sparingServicedHosts(deps, {
@@ -57,7 +62,7 @@ export function apiHandlers(deps: ApiDeps): ApiHandlers {
     ...withReplicas,
     ...status,
   });
-  return withTypedNames(deps, {
+  return forwardingWithTypedNames(deps, {
     ...hostHandlers(deps),
     ...memberHandlers(deps, inventories),
     ...clusterHandlers(deps, health),

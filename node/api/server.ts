@@ -15,7 +15,13 @@ import { connect, createServer, type Server, type Socket } from "node:net";
 import { dirname } from "node:path";
 import { messageOf } from "../../protocol/errors.ts";
 import { checkSocketPath } from "../config/socket-path.ts";
-import { type ApiRequest, type ApiResponse, type Caller, REQUEST_LINE_SIZE_MAX } from "../contract/api.ts";
+import {
+  type ApiRequest,
+  type ApiResponse,
+  type Caller,
+  type NamedHost,
+  REQUEST_LINE_SIZE_MAX,
+} from "../contract/api.ts";
 import { ApiError, controlError } from "../errors/control-errors.ts";
 import { LineSplitter, LineTooLong } from "../system/lines.ts";
 import { listening } from "../system/listening.ts";
@@ -194,11 +200,16 @@ class Connection {
 
   async #answer({ id, method, params }: ApiRequest): Promise<void> {
     const { signal } = this.#gone;
+    const head: { id: number; forwardedTo?: NamedHost } = { id };
     const emit = (event: unknown): void => {
-      if (!signal.aborted && this.#socket.writableLength < UNREAD_SIZE_MAX) this.#send({ id, event });
+      if (!signal.aborted && this.#socket.writableLength < UNREAD_SIZE_MAX) this.#send({ ...head, event });
     };
-    const client = { caller: await this.#caller, from: "local", emit, signal };
-    this.#send({ id, ...(await this.#dispatcher.answer({ method, params }, client)) });
+    const onForwarded = (host: NamedHost): void => {
+      head.forwardedTo = host;
+    };
+    const client = { caller: await this.#caller, from: "local", emit, signal, onForwarded };
+    const answer = await this.#dispatcher.answer({ method, params }, client);
+    this.#send({ ...head, ...answer });
   }
 
   #send(response: ApiResponse): void {

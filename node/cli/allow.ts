@@ -1,21 +1,30 @@
 /** `sojourn allow`: decides which other hosts may command the VMs of this one. */
 
 import { type Command, InvalidArgumentError, Option } from "commander";
-import type { AllowedHost, HostCommand } from "../contract/api.ts";
+import type { AllowedHost, HostCommand, NamedHost } from "../contract/api.ts";
+import type { ControlClient } from "../contract/client.ts";
+import { namedHost } from "../contract/named-host.ts";
 import { type ApiOptions, addApiCommand, printResult, withClient } from "./command.ts";
 import { formatFittingTable } from "./fitting-table.ts";
 import { printable, UsageError } from "./output.ts";
 
 const COMMANDS: readonly HostCommand[] = ["start", "stop", "migrate", "cancel"];
 
-type AllowOptions = ApiOptions & { only?: HostCommand[]; maintain?: true; withdraw?: boolean };
+type Changed = AllowedHost | NamedHost;
+type AllowOptions = ApiOptions & { only?: HostCommand[]; maintain?: true; admin?: true; withdraw?: boolean };
 
 export function addAllow(program: Command): void {
   addApiCommand(program, "allow", {
-    summary: "let another host command this host's VMs; without a host, list those that may",
-    example: "sojourn allow alpha --only migrate,cancel",
+    summary: "let other hosts command this host's VMs; without a host, list those that may",
+    example: "sojourn allow alpha beta --admin",
   })
-    .argument("[host]", "name or id")
+    .argument("[host...]", "name or id")
+    .addOption(
+      new Option(
+        "--admin",
+        "let it run every command about a VM here; it is then as trusted as root",
+      ).conflicts(["only", "withdraw"]),
+    )
     .option("--only <commands>", `these alone, separated by commas: ${COMMANDS.join(", ")}`, commands)
     .addOption(
       new Option("--maintain", "let it reboot or service this host with `sojourn maintain`").conflicts(
@@ -41,39 +50,58 @@ function commands(text: string): HostCommand[] {
   });
 }
 
-async function allow(
-  host: string | undefined,
-  { only, maintain, withdraw, ...options }: AllowOptions,
-): Promise<void> {
+async function allow(names: readonly string[], { withdraw, ...options }: AllowOptions): Promise<void> {
+  const { only, maintain, admin } = options;
   if (withdraw && only !== undefined)
     throw new UsageError("--withdraw removes all permissions, and cannot be combined with --only");
-  if (host === undefined && (withdraw || only !== undefined))
+  if (names.length === 0 && (withdraw || only !== undefined))
     throw new UsageError("--withdraw and --only need the name of a host");
-  if (host === undefined && maintain) throw new UsageError("--maintain needs the name of a host");
+  if (names.length === 0 && (maintain || admin))
+    throw new UsageError(`--${admin ? "admin" : "maintain"} needs the name of a host`);
+  const rights = { ...(only && { only }), ...(maintain && { maintain }), ...(admin && { admin }) };
   await withClient(options, async (client) => {
-    if (host === undefined) printResult(options, await client.call("allowed", {}), formatAllowed);
-    else if (withdraw) {
-      const done = await client.call("disallow", { host });
-      printResult(
-        options,
-        done,
-        ({ hostName }) => `${printable(hostName)} may no longer run commands on this host\n`,
+    if (names.length === 0) return printResult(options, await client.call("allowed", {}), formatAllowed);
+    const hosts =
+      names.length === 1 ? names : await otherHosts(client, names, { onlyAllowed: withdraw === true });
+    const rows: Changed[] = [];
+    for (const host of hosts)
+      rows.push(
+        await (withdraw ? client.call("disallow", { host }) : client.call("allow", { host, ...rights })),
       );
-    } else {
-      const row = await client.call("allow", {
-        host,
-        ...(only !== undefined && { only }),
-        ...(maintain && { maintain }),
-      });
-      printResult(options, row, ({ hostName, commands: all, mayMaintain }) => {
-        const rights = [
-          all.length > 0 && `${all.join(", ")} this host's VMs`,
-          mayMaintain && "have this host serviced or rebooted",
-        ];
-        return `${printable(hostName)} may ${rights.filter(Boolean).join(", and ")}\n`;
-      });
-    }
+    printResult(options, names.length === 1 ? rows[0] : rows, () => rows.map(formatChange).join(""));
   });
+}
+
+/**
+ * Returns the ids of the named hosts. A mistyped name throws before anything is changed. This host is left out, so that
+ * one command fits every host.
+ */
+async function otherHosts(
+  client: ControlClient,
+  names: readonly string[],
+  { onlyAllowed }: { onlyAllowed: boolean },
+): Promise<string[]> {
+  const members = await client.call("hosts", {});
+  const others = names.map((name) => namedHost(members, name)).filter(({ self }) => !self);
+  const ids = [...new Set(others.map(({ host }) => host))];
+  if (!onlyAllowed) return ids;
+  const allowed = await client.call("allowed", {});
+  return ids.filter((id) => allowed.some(({ host }) => host === id));
+}
+
+function formatChange(row: Changed): string {
+  const name = printable(row.hostName);
+  if (!("commands" in row)) return `${name} may no longer run commands on this host\n`;
+  const commands = row.commands.length > 0 && `${row.commands.join(", ")} this host's VMs`;
+  const rights = [
+    row.isAdmin ? "run every command about a VM here, and is as trusted as root" : commands,
+    row.mayMaintain && "have this host serviced or rebooted",
+  ].filter(Boolean);
+  return `${name} may ${(row.isAdmin ? rights.toReversed() : rights).join(", and ")}\n`;
+}
+
+function rightsOf({ commands, isAdmin, mayMaintain }: AllowedHost): string {
+  return [...(isAdmin ? ["admin"] : commands), ...(mayMaintain ? ["maintain"] : [])].join(", ");
 }
 
 function formatAllowed(rows: readonly AllowedHost[]): string {
@@ -81,7 +109,7 @@ function formatAllowed(rows: readonly AllowedHost[]): string {
   return formatFittingTable(
     [
       { title: "HOST", cell: ({ hostName }) => hostName },
-      { title: "MAY", cell: (row) => [...row.commands, ...(row.mayMaintain ? ["maintain"] : [])].join(", ") },
+      { title: "MAY", cell: rightsOf },
       { title: "SINCE", rank: 2, cell: ({ since }) => since },
       { title: "ALLOWED BY", rank: 1, cell: ({ by }) => by },
     ],

@@ -5,10 +5,10 @@
 
 import { type Command, Help, type Option } from "commander";
 import { findSocketPath } from "../config/socket-path.ts";
-import type { Api, FarMethod } from "../contract/api.ts";
+import type { Api, FarMethod, NamedHost } from "../contract/api.ts";
 import { type CallOptions, ControlClient } from "../contract/client.ts";
 import { withOwner } from "./other-user.ts";
-import { printJson } from "./output.ts";
+import { printable, printJson } from "./output.ts";
 
 /** The options of every command that connects to a daemon. */
 export type ApiOptions = { address?: string; json?: boolean };
@@ -60,11 +60,21 @@ export async function withClient<T>(
   // their file by then, the daemon's own words must do.
   client.explainRefusal = async (method, params) =>
     (await import("./refused-input.ts").catch(() => undefined))?.usageErrorOf(method, params);
+  if (!options.json) client.onForwarded = hostHeading();
   try {
     return await work(client);
   } finally {
     await client.close();
   }
+}
+
+/** Returns a function that says which host does the work, so that paths and "this host" in the output are clear. */
+function hostHeading(): (host: NamedHost) => void {
+  let last: string | undefined;
+  return ({ host, hostName }) => {
+    if (host !== last) process.stderr.write(`on ${printable(hostName)}:\n`);
+    last = host;
+  };
 }
 
 /** Prints the daemon's result as JSON, or as text for people. */

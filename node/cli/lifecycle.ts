@@ -43,7 +43,7 @@ function stopGoesOn(domain: string): string {
 
 type Verb = (typeof VERBS)[number];
 type Started = { unheard?: readonly string[]; notes?: readonly string[] };
-type DestroyOptions = ApiOptions & { purge?: boolean; onlyCopy?: boolean };
+type DestroyOptions = ApiOptions & { purge?: boolean; onlyCopy?: boolean; on?: string };
 
 async function purge(
   client: ControlClient,
@@ -52,7 +52,7 @@ async function purge(
 ): Promise<void> {
   printResult(
     options,
-    await client.call("purge", { domain, onlyCopy }),
+    await client.call("purge", { domain, onlyCopy }, { onHost: options.on }),
     ({ name, left, replicas, ownerName }) => {
       const lines = [
         ownerName === undefined
@@ -129,9 +129,12 @@ export function addLifecycle(program: Command): void {
       "remove the VM from this host for good: its record, its logs, and the disks that Sojourn made for it",
     )
     .option("--only-copy", "with --purge: remove it even if no other host has a complete replica")
+    .option("--on <host>", "with --purge: remove it from that host instead of this one")
     .action((domain: string, options: DestroyOptions) => {
       if (options.purge === true) return withClient(options, (client) => purge(client, domain, options));
       if (options.onlyCopy === true) throw new UsageError("--only-copy needs --purge");
+      if (options.on !== undefined)
+        throw new UsageError("--on needs --purge; without it, the VM is ended wherever it runs");
       return performOne(destroy, domain, options);
     });
   addReboot(program);

@@ -15,6 +15,7 @@ type RecoverOptions = ApiOptions & {
   althoughOlder?: boolean;
   dropPoints?: boolean;
   point?: string;
+  on?: string;
 };
 
 const EXIT_UNDECIDED = 4;
@@ -29,6 +30,7 @@ export function addRecover(program: Command): void {
       "--adopt",
       "run the VM here, although the other host does not answer; first make sure that it does not run there",
     )
+    .option("--on <host>", "do this on that host, such as one with a replica, instead of this one")
     .option("--reason <text>", "with --adopt: why you are certain; recorded with your name and the time")
     .option(
       "--although-alive",
@@ -62,7 +64,7 @@ async function recover(domain: string, options: RecoverOptions): Promise<void> {
       ...(point !== undefined && { point }),
     };
     const params = reason === undefined ? { domain } : { domain, adopt: { reason, ...insists } };
-    const report = await client.call("recover", params);
+    const report = await client.call("recover", params, { onHost: options.on });
     printResult(options, report, formatReport);
     if (report.decision === "wait" || report.decision === "conflict") process.exitCode = EXIT_UNDECIDED;
   });

@@ -1,6 +1,6 @@
 /** How a transport (the unix socket, HTTP, another host's connection) hands a request to the daemon. */
 
-import type { ApiErrorBody, ApiMethod, Caller } from "./api.ts";
+import type { ApiErrorBody, ApiMethod, Caller, NamedHost } from "./api.ts";
 
 export type Call = { method: string; params: unknown };
 
@@ -23,6 +23,10 @@ export type Client = {
    * Aborted when the client has gone, or the daemon stops. Work that the handler started in other processes continues.
    */
   signal: AbortSignal;
+  /** Aborted when the user of a forwarded command has gone. The user's host still waits for the answer. */
+  userLeft?: AbortSignal;
+  /** Called before a change is sent to another host. */
+  onForwarded?(host: NamedHost): void;
 };
 
 export type Answer = { result: unknown } | { error: ApiErrorBody };

@@ -65,7 +65,13 @@ export type ApiCall<M extends ApiMethod> = {
   emit(event: ApiEvent<M>): void;
   /** Aborted when the client has gone or the server stops, so the result is no longer needed. */
   signal: AbortSignal;
+  /** The host on which the user wants the method carried out, by its name or id. */
+  onHost?: string;
+  /** Tells the client and the audit log that another host carries the method out. */
+  forwardedTo?(host: NamedHost): void;
 };
+
+export type NamedHost = { host: string; hostName: string };
 
 export type ApiHandlers = {
   [M in ApiMethod]: (
@@ -77,13 +83,19 @@ export type ApiHandlers = {
 /** Longest request line that the daemon reads, in bytes. Answers may be longer. */
 export const REQUEST_LINE_SIZE_MAX = 1 << 20;
 
-/** A request from the client, as one line of JSON. */
+/**
+ * A request from the client, as one line of JSON. `onHost` is among the parameters, so a daemon that does not know it
+ * refuses the request, and does not carry it out on the wrong host.
+ */
 export type ApiRequest = { id: number; method: string; params: unknown };
 
-/** The daemon's answer, one line of JSON each: any number of events, then a result or an error. */
+/**
+ * The daemon's answer, one line of JSON each: any number of events, then a result or an error. `forwardedTo`: the other
+ * host that makes the change.
+ */
 export type ApiResponse =
-  | { id: number; event: unknown }
-  | { id: number; result: unknown }
-  | { id: number; error: ApiErrorBody }
+  | { id: number; forwardedTo?: NamedHost; event: unknown }
+  | { id: number; forwardedTo?: NamedHost; result: unknown }
+  | { id: number; forwardedTo?: NamedHost; error: ApiErrorBody }
   /** An error without an id: the server could not read the request, and closes the connection. */
   | { id: null; error: ApiErrorBody };

@@ -5,13 +5,15 @@ import { messageOf, toError } from "../../protocol/errors.ts";
 import { checkSocketPath } from "../config/socket-path.ts";
 import { ApiError, controlError } from "../errors/control-errors.ts";
 import { LineSplitter } from "../system/lines.ts";
-import type { Api, ApiEvent, ApiMethod, ApiResponse } from "./api.ts";
+import type { Api, ApiEvent, ApiMethod, ApiResponse, NamedHost } from "./api.ts";
 
 /** Longest line that is read from the daemon. A list of a thousand VMs takes about 1 MiB. */
 const RESPONSE_LINE_SIZE_MAX = 64 << 20;
 
 export type CallOptions<M extends ApiMethod> = {
   onEvent?: (event: ApiEvent<M>) => void;
+  /** The name or id of the host that is to carry the method out, if its contract lets the daemon forward it. */
+  onHost?: string | undefined;
   /**
    * Aborting this signal ends the client's wait for the answer. The daemon is not told, and continues with the call.
    * It notices only when the whole connection closes.
@@ -31,6 +33,8 @@ type PendingCall = {
 
 export class ControlClient {
   explainRefusal: ExplainRefusal | undefined;
+  /** Called before each event and each result that comes from another host. */
+  onForwarded: ((host: NamedHost) => void) | undefined;
   readonly #socket: Socket;
   readonly #lines = new LineSplitter(RESPONSE_LINE_SIZE_MAX);
   readonly #pending = new Map<number, PendingCall>();
@@ -81,7 +85,7 @@ export class ControlClient {
     params: Api[M]["params"],
     options: CallOptions<M> = {},
   ): Promise<Api[M]["result"]> {
-    const { onEvent, signal } = options;
+    const { onEvent, onHost, signal } = options;
     signal?.throwIfAborted();
     if (this.#ended !== undefined) throw controlError({ code: "CONTROL_CONNECTION_LOST", method });
     const id = this.#nextId++;
@@ -91,7 +95,9 @@ export class ControlClient {
     });
     const onAbort = (): void => this.#pending.get(id)?.reject(signal?.reason);
     signal?.addEventListener("abort", onAbort, { once: true });
-    this.#socket.write(`${JSON.stringify({ id, method, params })}\n`);
+    this.#socket.write(
+      `${JSON.stringify({ id, method, params: onHost === undefined ? params : { ...params, onHost } })}\n`,
+    );
     try {
       return (await answer) as Api[M]["result"];
     } catch (error) {
@@ -131,6 +137,8 @@ export class ControlClient {
     // The call is no longer pending if the client has aborted it.
     const pending = this.#pending.get(response.id);
     if (pending === undefined) return;
+    if (response.forwardedTo !== undefined && !("error" in response))
+      this.onForwarded?.(response.forwardedTo);
     if ("event" in response) deliver(pending, response.event);
     else if ("result" in response) pending.resolve(response.result);
     else pending.reject(new ApiError(response.error));

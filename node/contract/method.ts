@@ -5,6 +5,28 @@
  */
 
 import type { z } from "zod";
+import type { HostRight } from "./schemas/commands.ts";
+
+/** Says when a host has another one carry out a method (CLUSTER.md §20). */
+export type Forwarding<Params = never> = {
+  /** The rights that the other host must have given with `sojourn allow`. */
+  needs: readonly HostRight[];
+  /**
+   * `named`: to the host that the user names with `onHost`, and otherwise nowhere.
+   * `owner`: also to the VM's host, if this host refuses the call with DOMAIN_ELSEWHERE.
+   * `by-handler`: the handler sends it, because it keeps records of the other host's answers.
+   */
+  to: "named" | "owner" | "by-handler";
+  /** With `owner`: whether these parameters mean this host, wherever the VM is. */
+  staysHere?(params: Params): boolean;
+};
+
+export const TO_OWNER = { needs: ["admin"], to: "owner" } as const;
+export const TO_NAMED_HOST = { needs: ["admin"], to: "named" } as const;
+
+export function byHandler(...needs: HostRight[]): Forwarding {
+  return { needs, to: "by-handler" };
+}
 
 export type MethodDefinition = {
   params: z.ZodType;
@@ -19,6 +41,8 @@ export type MethodDefinition = {
   audited: readonly string[] | false;
   /** Every member of the cluster may call this method over the network (CLUSTER.md §21). Only for read-only methods. */
   isOpenToMembers?: true;
+  /** Without this, the method is neither sent to another host, nor accepted from one as a command. */
+  forwarded?: Forwarding;
   /** `domain` may also be the name of a VM that was removed. */
   findsRemovedDomains?: true;
   /**

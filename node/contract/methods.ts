@@ -41,6 +41,12 @@ export function isApiMethod(method: string): method is Method {
   return Object.hasOwn(METHODS, method);
 }
 
+/** Whether the daemon forwards this method without the help of its handler. Only such a method takes `onHost`. */
+export function isForwardedByContract(method: Method): boolean {
+  const to = methodOf(method).forwarded?.to;
+  return to === "owner" || to === "named";
+}
+
 /** Returns an RPC method's definition with all optional fields in its type, for code that treats all methods alike. */
 export function methodOf(method: Method): MethodDefinition {
   return METHODS[method];

@@ -42,8 +42,20 @@ export const PEER_ERRORS = {
   COMMANDS_NOT_TAKEN: entry<{ host: string; from: string; command: string }>(
     1,
     "The VM's host does not accept this command from this host.",
-    ({ host, from, command }) => `${host} does not let ${from} ${command} its VMs; nothing was done`,
-    ({ host, from }) => `${toType`sojourn allow ${from}`} on ${host} allows it; or run this on ${host}`,
+    ({ host, from, command }) =>
+      `${host} does not let ${from} ${command === "admin" ? "administer" : command} its VMs; nothing was done`,
+    ({ host, from, command }) => {
+      const allow =
+        command === "admin" ? toType`sojourn allow ${from} --admin` : toType`sojourn allow ${from}`;
+      return `${allow} on ${host} allows it; or run this on ${host}`;
+    },
+  ),
+  COMMAND_TOO_NEW: entry<{ host: string }>(
+    1,
+    "The other host runs an older release, which takes this command only from its own users.",
+    ({ host }) =>
+      `${host} runs an older release of Sojourn, which does not take this command from other hosts; nothing was done`,
+    ({ host }) => `update Sojourn on ${host}; or run this on ${host}`,
   ),
   COMMAND_UNANSWERED: entry<{ host: string; reason: string }>(
     4,

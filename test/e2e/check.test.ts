@@ -122,7 +122,7 @@ test(
       { text: expect.stringContaining("found a conflict"), isFatal: false },
     ]);
     await refusal(alpha, ["check", domain, "--put-back"], "DOMAIN_STATE");
-    await refusal(beta, ["check", domain, "--accept"], "DOMAIN_ELSEWHERE");
+    await refusal(beta, ["check", domain, "--accept"], "COMMANDS_NOT_TAKEN");
     await sojournJson(alpha, "stop", domain);
     expect(await sojournJson(alpha, "check", domain, "--put-back")).toMatchObject({ resolvedBytes: 4096 });
     await expectSound(alpha);

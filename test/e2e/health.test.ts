@@ -29,7 +29,7 @@ test("a host without the VM or its replica reports a failed migration, and a rep
   await expect
     .poll(() => problems("MIGRATION_FAILED"))
     .toMatchObject([{ isUrgent: true, remedy: expect.stringMatching(/--acknowledge web`.* on alpha$/) }]);
-  await refusal(gamma, ["status", "--acknowledge", "web"], "DOMAIN_ELSEWHERE");
+  await refusal(gamma, ["status", "--acknowledge", "web"], "COMMANDS_NOT_TAKEN");
   await alpha.call("acknowledge", { domain: "web" });
   await expect.poll(() => problems("MIGRATION_FAILED")).toEqual([]);
 

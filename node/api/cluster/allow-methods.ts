@@ -6,7 +6,7 @@
 import type { AllowedHost, ApiHandlers, TakenCommands } from "../../contract/api.ts";
 import { callerName } from "../../contract/caller-name.ts";
 import { namedHost } from "../../contract/named-host.ts";
-import { HOST_COMMANDS } from "../../contract/schemas/commands.ts";
+import { ADMIN_RIGHTS, HOST_COMMANDS } from "../../contract/schemas/commands.ts";
 import { NodeError } from "../../errors/errors.ts";
 import { nodeErrorOf } from "../../errors/told-errors.ts";
 import type { ApiDeps } from "../deps.ts";
@@ -22,16 +22,18 @@ export function allowHandlers(deps: ApiDeps): Pick<ApiHandlers, Methods> {
       hostName: peers.nameOf(row.host),
       commands: HOST_COMMANDS.filter((command) => commands.includes(command)),
       ...(commands.includes("maintain") && { mayMaintain: true as const }),
+      ...(commands.includes("admin") && { isAdmin: true as const }),
     }));
   return {
-    allow: async ({ host: query, only, maintain }, { caller }) => {
+    allow: async ({ host: query, only, maintain, admin }, { caller }) => {
       const { host } = hostCalled(deps, query);
       if (host === self)
         throw new NodeError("USAGE", { reason: `${hostName} is this host, which needs no permission` });
       const since = new Date().toISOString();
       const before = allowed.all().find((row) => row.host === host)?.commands ?? [];
       const commands = maintain ? [...(only ?? before), "maintain"] : (only ?? [...HOST_COMMANDS, ...before]);
-      await allowed.allow({ host, commands: [...new Set(commands)], since, by: callerName(caller) });
+      const rights = admin ? [...commands, ...ADMIN_RIGHTS] : commands;
+      await allowed.allow({ host, commands: [...new Set(rights)], since, by: callerName(caller) });
       return rows().find((row) => row.host === host)!;
     },
     allowed: rows,

@@ -18,11 +18,12 @@ import type {
 } from "../../contract/api.ts";
 import { callerName } from "../../contract/caller-name.ts";
 import { METHODS } from "../../contract/methods.ts";
-import { knownPart, MovedOn } from "../../control/commands/command-sender.ts";
+import { knownPart } from "../../control/commands/command-sender.ts";
 import { isShort } from "../../control/commands/far-reading.ts";
 import { NodeError } from "../../errors/errors.ts";
 import { nodeErrorOf } from "../../errors/told-errors.ts";
 import type { ApiDeps } from "../deps.ts";
+import { followingMove } from "../forwarding.ts";
 import { type DomainElsewhere, domainElsewhere, hostCalled } from "../names.ts";
 import { reportsOf } from "./domain-reports.ts";
 
@@ -59,12 +60,10 @@ async function atItsHost<M extends FarMethod>(
   if ("to" in params) hostCalled(deps, params.to);
   const isAboutMigration = method === "cancel" || method === "bandwidth";
   if (isAboutMigration && (await isLeaving(deps, there))) return here();
-  try {
-    return await atOtherHost(deps, there, asked);
-  } catch (error) {
-    if (!(error instanceof MovedOn)) throw error;
-    return error.movedTo === deps.self ? here() : atOtherHost(deps, { ...there, host: error.movedTo }, asked);
-  }
+  return followingMove(deps, there.host, {
+    here,
+    on: (host) => atOtherHost(deps, { ...there, host }, asked),
+  });
 }
 
 /**

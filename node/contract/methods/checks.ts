@@ -2,7 +2,7 @@
 
 import { z } from "zod";
 import { domainParams, reference } from "../fields.ts";
-import { method } from "../method.ts";
+import { method, TO_OWNER } from "../method.ts";
 import { CheckProgress, CheckReport, CopyCheck, Resolution, ResolvedConflicts } from "../schemas/checks.ts";
 
 export const checkMethods = {
@@ -37,5 +37,6 @@ export const checkMethods = {
     }),
     result: ResolvedConflicts,
     audited: ["how"],
+    forwarded: TO_OWNER,
   }),
 };

@@ -15,7 +15,7 @@ import {
   Texts,
   travellingParams,
 } from "../fields.ts";
-import { method } from "../method.ts";
+import { byHandler, method, TO_NAMED_HOST, TO_OWNER } from "../method.ts";
 import { CustodyReport, RecoverReport } from "../schemas/custody.ts";
 import {
   DomainDetail,
@@ -164,6 +164,7 @@ export const domainMethods = {
       ).exactOptional(),
     }),
     audited: [],
+    forwarded: byHandler("start"),
   }),
   /**
    * Stops a VM. `drain`: only because the host is shutting down. `undrain` later starts it again, unless a user has
@@ -173,11 +174,13 @@ export const domainMethods = {
     params: z.strictObject({ ...travellingParams.shape, drain: z.boolean().exactOptional() }),
     result: Ended,
     audited: ["drain"],
+    forwarded: byHandler("stop"),
   }),
   destroy: method({
     params: commandParams,
     result: Ended,
     audited: [],
+    forwarded: TO_OWNER,
   }),
   /**
    * Enlarges a virtual disk. If it is a file, Sojourn enlarges the file; a device must have the new size already. A
@@ -192,6 +195,7 @@ export const domainMethods = {
       sizeBytes: z.int().describe("the disk's new size, which may be rounded up"),
     }),
     audited: ["vbd", "sizeBytes"],
+    forwarded: TO_OWNER,
   }),
   /** Changes a VM: its name, and while it is off also its memory, processors, disks and network cards. */
   set: method({
@@ -213,6 +217,7 @@ export const domainMethods = {
       "nics",
       "removedNics",
     ],
+    forwarded: TO_OWNER,
   }),
   /** Removes the VM, or this host's replica of it, from this host for good. */
   purge: method({
@@ -220,12 +225,14 @@ export const domainMethods = {
     result: Purged,
     audited: ["onlyCopy"],
     findsRemovedDomains: true,
+    forwarded: TO_NAMED_HOST,
   }),
   /** Ends Sojourn's management of a VM. From its next start on, the VM runs on this host without Sojourn. */
   release: method({
     params: domainParams,
     result: Released,
     audited: [],
+    forwarded: TO_OWNER,
   }),
   /** Lists left-over files: files of VMs that are still on this host, although it does not use them any more. */
   "left-over": method({
@@ -233,6 +240,7 @@ export const domainMethods = {
     result: z.array(LeftOver).readonly(),
     audited: false,
     findsRemovedDomains: true,
+    forwarded: TO_NAMED_HOST,
   }),
   /** Deletes the left-over files of one VM. */
   "remove-left-over": method({
@@ -243,6 +251,7 @@ export const domainMethods = {
     }),
     audited: [],
     findsRemovedDomains: true,
+    forwarded: TO_NAMED_HOST,
   }),
   list: method({
     params: noParams,
@@ -276,6 +285,7 @@ export const domainMethods = {
     }),
     result: RecoverReport,
     audited: ["adopt", "althoughAlive", "althoughOlder"],
+    forwarded: TO_NAMED_HOST,
   }),
   replicas: method({
     params: z.strictObject({ domain: reference.exactOptional() }),
@@ -306,6 +316,7 @@ export const domainMethods = {
     params: domainParams,
     result: VerifyReport,
     audited: false,
+    forwarded: TO_OWNER,
   }),
   /**
    * Returns a map of a virtual disk (the first one, if `vbd` is absent): which generation last wrote each part. The

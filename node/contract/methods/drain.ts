@@ -2,7 +2,7 @@
 
 import { z } from "zod";
 import { busyOptions, noParams, reference } from "../fields.ts";
-import { method } from "../method.ts";
+import { byHandler, method, TO_OWNER } from "../method.ts";
 import { DomainRow } from "../schemas/domains.ts";
 import { PlannedMove, PlannedMoves } from "../schemas/drain.ts";
 import { DomainLabelFields, HostLabelFields, LabelWord } from "../schemas/labels.ts";
@@ -16,6 +16,7 @@ export const drainMethods = {
     params: z.strictObject({ host, on: z.boolean(), run: z.string().min(1).max(64).exactOptional() }),
     result: HostLabelFields,
     audited: ["host", "on", "run"],
+    forwarded: byHandler("migrate"),
   }),
   /** Chooses a destination for each running VM of a host, and forecasts the migrations. */
   "drain-plan": method({
@@ -44,6 +45,7 @@ export const drainMethods = {
     params: z.strictObject({ domain: reference, purpose: z.enum(["migration", "replica"]) }),
     result: PlannedMove.required({ to: true, why: true }),
     audited: false,
+    forwarded: TO_OWNER,
   }),
   /** Lists the VMs that have left a host for maintenance, or are leaving the host that is asked. Asks their present hosts first. */
   "away-from-home": method({
@@ -68,6 +70,7 @@ export const drainMethods = {
     }),
     result: z.strictObject({ domain: z.string(), name: z.string(), ...DomainLabelFields.shape }),
     audited: ["labels", "requires", "group", "home"],
+    forwarded: TO_OWNER,
   }),
   /** Changes the labels of the host that is asked. */
   "label-host": method({

@@ -3,7 +3,7 @@
 import { z } from "zod";
 import { PATIENCE_MAX, VOTERS_MAX } from "../../../protocol/failover/claim.ts";
 import { domainParams, reference } from "../fields.ts";
-import { method } from "../method.ts";
+import { method, TO_OWNER } from "../method.ts";
 import { Restarting } from "../schemas/failover.ts";
 
 const PATIENCE = `patience is a whole number from 1 to ${PATIENCE_MAX}`;
@@ -24,7 +24,8 @@ export const failoverMethods = {
     }),
     result: Restarting,
     audited: ["witnesses", "patience"],
+    forwarded: TO_OWNER,
   }),
   /** Turns automatic failover off. Replication continues. */
-  unguard: method({ params: domainParams, result: Restarting, audited: [] }),
+  unguard: method({ params: domainParams, result: Restarting, audited: [], forwarded: TO_OWNER }),
 };

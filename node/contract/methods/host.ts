@@ -54,9 +54,13 @@ export const hostMethods = {
         .literal(true)
         .describe("also the right to have this host serviced; without `only`, the commands stay as they are")
         .exactOptional(),
+      admin: z
+        .literal(true)
+        .describe("every command about a VM, whatever `only` says; that host is then as trusted as root")
+        .exactOptional(),
     }),
     result: AllowedHost,
-    audited: ["host", "only", "maintain"],
+    audited: ["host", "only", "maintain", "admin"],
   }),
   /** Lists the hosts that may run commands on this one. */
   allowed: method({

@@ -2,7 +2,7 @@
 
 import { z } from "zod";
 import { busyOptions, DAY_MS, noParams, reference } from "../fields.ts";
-import { method } from "../method.ts";
+import { byHandler, method } from "../method.ts";
 import { MaintenanceOutlook, MaintenancePlan, MaintenanceRun } from "../schemas/maintain.ts";
 
 const hosts = z.array(reference).max(1000);
@@ -68,5 +68,6 @@ export const maintainMethods = {
     params: z.strictObject({ order: reference }),
     result: z.strictObject({}),
     audited: ["order"],
+    forwarded: byHandler("maintain"),
   }),
 };

@@ -2,7 +2,7 @@
 
 import { z } from "zod";
 import { anywhere, bandwidth, busyOptions, generation, reference, travellingParams } from "../fields.ts";
-import { method } from "../method.ts";
+import { byHandler, method } from "../method.ts";
 import { DrainedDomain } from "../schemas/commands.ts";
 import { HopReport, HostDifference, MigrationSummary, PlanRow, RatePoint } from "../schemas/migrations.ts";
 import { Migration } from "../schemas/records.ts";
@@ -106,6 +106,7 @@ export const migrationMethods = {
     result: HopReport,
     event: MigrationSummary,
     audited: ["to", "first", "forceCpu", "check", "options"],
+    forwarded: byHandler("migrate"),
   }),
   /** Cancels a migration. Answers when it is certain that the VM stays on this host. */
   cancel: method({
@@ -117,18 +118,21 @@ export const migrationMethods = {
       hostName: z.string().describe("where the VM certainly stays"),
     }),
     audited: [],
+    forwarded: byHandler("cancel"),
   }),
   /** Lists the VMs that `drain` has shut down on a host, by default on this one. */
   drained: method({
     params: z.strictObject({ host: reference.exactOptional() }),
     result: z.array(DrainedDomain).readonly(),
     audited: false,
+    forwarded: byHandler("start"),
   }),
   /** Changes the speed limit of a migration that runs or waits. An empty list removes all limits. */
   bandwidth: method({
     params: z.strictObject({ ...travellingParams.shape, bandwidth }),
     result: z.strictObject({ domain: z.string(), name: z.string(), migration: z.string() }),
     audited: ["bandwidth"],
+    forwarded: byHandler("migrate"),
   }),
   /**
    * Lists the migrations of this host's VMs, the newest first. `migration`: only the one with this id. `lately`: only

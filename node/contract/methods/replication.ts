@@ -3,7 +3,7 @@
 import { z } from "zod";
 import { KEEP_MAX } from "../../../protocol/limits.ts";
 import { bandwidth, DAY_MS, domainParams, reference } from "../fields.ts";
-import { method } from "../method.ts";
+import { method, TO_OWNER } from "../method.ts";
 import { Protected, Protection } from "../schemas/replication.ts";
 
 export const replicationMethods = {
@@ -41,12 +41,14 @@ export const replicationMethods = {
     /** The current state of the VM's replicas. */
     result: Protected,
     audited: ["host", "everyMs", "bandwidth", "keep", "quiesce", "amends", "isNamed"],
+    forwarded: TO_OWNER,
   }),
   /** Ends the replication to `host`, or to all hosts if it is absent. The replicas stay. */
   unprotect: method({
     params: z.strictObject({ domain: reference, host: reference.exactOptional() }),
     result: Protected,
     audited: ["host"],
+    forwarded: TO_OWNER,
   }),
   /** Lists the recovery points of the VM on all hosts that answer. */
   points: method({

@@ -2,7 +2,7 @@
 
 import { z } from "zod";
 import { noParams, reference } from "../fields.ts";
-import { method } from "../method.ts";
+import { method, TO_OWNER } from "../method.ts";
 import { PastFailover, Restart } from "../schemas/failover.ts";
 import { Inventory } from "../schemas/hosts.ts";
 import { MetricFamily } from "../schemas/metrics.ts";
@@ -59,6 +59,7 @@ export const statusMethods = {
         .describe("the notices that have ended; empty if there was none"),
     }),
     audited: [],
+    forwarded: TO_OWNER,
   }),
   /** Lists the last acknowledged failover of each VM, by the generation that began with it. */
   acknowledged: method({

@@ -2,7 +2,7 @@
 
 import { z } from "zod";
 import { DAY_MS, noParams, reference } from "../fields.ts";
-import { method } from "../method.ts";
+import { byHandler, method } from "../method.ts";
 import { Backup, TrialNews, TrialReport, TriedCopy } from "../schemas/trials.ts";
 
 /** The caller chooses the id of a backup or test boot, so that it can end one that has not answered yet. */
@@ -36,6 +36,7 @@ export const trialMethods = {
   "end-backup": method({ params: z.strictObject({ id }), result: Nothing, audited: [] }),
   /**
    * Runs a test boot of a replica. Answers when its temporary guest is gone. Throws TRIAL_FAILED if it did not boot.
+   * It shows the guest's console, so another host needs the right to take the VM's data away.
    */
   try: method({
     params: z.strictObject({
@@ -53,8 +54,14 @@ export const trialMethods = {
     event: TrialNews,
     result: TrialReport,
     audited: ["host", "point", "expect", "bridge"],
+    forwarded: byHandler("start", "migrate"),
   }),
-  "end-try": method({ params: z.strictObject({ id, host }), result: Nothing, audited: ["host"] }),
+  "end-try": method({
+    params: z.strictObject({ id, host }),
+    result: Nothing,
+    audited: ["host"],
+    forwarded: byHandler("start", "migrate"),
+  }),
   /** Sets the schedule on which a host runs test boots of its replica. Without `schedule`, removes it. */
   "try-every": method({
     params: z.strictObject({
@@ -73,6 +80,7 @@ export const trialMethods = {
     }),
     result: TriedCopy,
     audited: ["host", "schedule"],
+    forwarded: byHandler("start", "migrate"),
   }),
   /** Lists the last test boots of the replicas on this host, and of the replicas of this host's VMs on other hosts. */
   tried: method({

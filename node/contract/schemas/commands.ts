@@ -8,11 +8,14 @@ export const HOST_COMMANDS = ["start", "stop", "migrate", "cancel"] as const;
 export const HostCommand = z.enum(HOST_COMMANDS);
 export type HostCommand = z.infer<typeof HostCommand>;
 
-/** `maintain` is not among the commands, so that a plain `allow` does not give it. */
-export type HostRight = HostCommand | "maintain";
+/** `maintain` and `admin` are not among the commands, so that a plain `allow` does not give them. */
+export type HostRight = HostCommand | "maintain" | "admin";
+
+/** The rights that `allow --admin` gives. */
+export const ADMIN_RIGHTS: readonly HostRight[] = [...HOST_COMMANDS, "admin"];
 
 /**
- * The methods of the control API that also work for a VM on another host. A host that may migrate a VM may also limit
+ * The methods of the control API that take the parameter `anywhere`. A host that may migrate a VM may also limit
  * the speed of its migration.
  */
 export type FarMethod = HostCommand | "bandwidth";
@@ -26,6 +29,7 @@ export const AllowedHost = z.strictObject({
     .literal(true)
     .describe("it may have this host run its maintain hook, or reboot")
     .exactOptional(),
+  isAdmin: z.literal(true).describe("it may run every command about a VM here").exactOptional(),
   since: Time,
   by: z.string().describe("who allowed it"),
 });

@@ -7,6 +7,7 @@ import { setTimeout as pause } from "node:timers/promises";
 import type { z } from "zod";
 import { messageOf } from "../../../protocol/errors.ts";
 import { explainIssues } from "../../../protocol/issue-words.ts";
+import type { ApiMethod } from "../../contract/api.ts";
 import { HOST_COMMANDS, type HostCommand } from "../../contract/schemas/commands.ts";
 import { ApiError } from "../../errors/control-errors.ts";
 import { NodeError } from "../../errors/errors.ts";
@@ -14,9 +15,15 @@ import type { Channel } from "../../transport/network.ts";
 import type { HostVersions } from "../peers/host-versions.ts";
 import type { Links } from "../peers/links.ts";
 import { decodeJson, encodeJson } from "../peers/request.ts";
-import { type Asked, COMMANDS_PROTOCOL, type Do, Said, type TravellingMethod } from "./frames.ts";
+import { type Asked, COMMANDS_PROTOCOL, type Do, PATIENCE_MS, Said } from "./frames.ts";
 
-export type Command = { method: TravellingMethod; params: Record<string, unknown>; by: string };
+/** `userLeft` is aborted when the user has gone. The other host's handler then learns that, and still answers. */
+export type Command = {
+  method: ApiMethod;
+  params: Record<string, unknown>;
+  by: string;
+  userLeft?: AbortSignal;
+};
 
 export type CommandSenderDeps = {
   links: Pick<Links, "connect">;
@@ -27,8 +34,6 @@ export type CommandSenderDeps = {
 
 /** How long a host may take to accept a connection, or to give out the number (ticket) for a command. */
 const ANSWER_TIMEOUT_MS = 10_000;
-/** If the connection is lost, how long this host keeps asking for the answer. */
-const PATIENCE_MS = 60_000;
 const RETRY_MS = 500;
 
 /** Thrown if the VM is not on the host that was asked. `movedTo` is the host that has it now. */
@@ -63,15 +68,18 @@ export class CommandSender {
    */
   async send(
     host: string,
-    { method, params, by }: Command,
+    { method, params, by, userLeft }: Command,
     onEvent: (event: unknown) => void = () => undefined,
   ): Promise<unknown> {
     const given = await this.#askOnce(host, { ask: "ticket" });
     await this.#deps.versions.refuse(host);
     if (given.say !== "ticket") throw this.#errorOf(host, given);
     const command: Do = { ask: "do", ticket: given.ticket, method, params, by: by.slice(0, 256) };
-    const said = await this.#untilAnswered(host, command, onEvent);
+    const said = await this.#untilAnswered(host, command, { onEvent, userLeft });
     if (said.say === "result") return said.result;
+    // A host cannot read a request for a method that its version does not take from other hosts.
+    if (said.say === "error" && said.error.code === "CONTROL_BAD_REQUEST")
+      throw new NodeError("COMMAND_TOO_NEW", { host: this.#deps.nameOf(host) });
     throw this.#errorOf(host, said);
   }
 
@@ -80,7 +88,11 @@ export class CommandSender {
     this.#stopping.abort(new Error("this host's daemon is stopping"));
   }
 
-  async #untilAnswered(host: string, command: Do, onEvent: (event: unknown) => void): Promise<Said> {
+  async #untilAnswered(
+    host: string,
+    command: Do,
+    { onEvent, userLeft }: { onEvent(event: unknown): void; userLeft: AbortSignal | undefined },
+  ): Promise<Said> {
     const { nowMs } = this.#deps;
     const { signal } = this.#stopping;
     let lostAtMs: number | undefined;
@@ -90,10 +102,17 @@ export class CommandSender {
     };
     for (;;) {
       const beganAtMs = nowMs();
+      const hasLeft = userLeft?.aborted === true;
+      const until = userLeft === undefined || hasLeft ? signal : AbortSignal.any([signal, userLeft]);
       try {
-        return await this.#ask(host, command, { signal, onEvent: heard });
+        return await this.#ask(host, hasLeft ? { ...command, hasLeft } : command, {
+          signal: until,
+          onEvent: heard,
+        });
       } catch (error) {
         if (error instanceof NodeError) throw error;
+        // The user has just gone: send the command again at once, to say so.
+        if (until.aborted && !signal.aborted) continue;
         const now = nowMs();
         // After a long attempt, restart the PATIENCE_MS countdown: the hosts were connected until just now.
         if (lostAtMs === undefined || now - beganAtMs > 2 * ANSWER_TIMEOUT_MS) lostAtMs = now;
@@ -123,7 +142,7 @@ export class CommandSender {
   ): Promise<Said> {
     const opening = AbortSignal.any([AbortSignal.timeout(ANSWER_TIMEOUT_MS), signal]);
     const connection = await this.#deps.links.connect(host, COMMANDS_PROTOCOL, opening);
-    const channel = await connection.open(COMMANDS_PROTOCOL, opening);
+    const channel = await connection.openEarly(COMMANDS_PROTOCOL, opening);
     try {
       await channel.send(encodeJson(asked), signal);
       return await this.#answerOn(channel, { signal, onEvent });

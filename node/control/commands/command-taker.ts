@@ -8,16 +8,17 @@ import { randomUUID } from "node:crypto";
 import { explainIssues } from "../../../protocol/issue-words.ts";
 import type { Answerer } from "../../contract/answerer.ts";
 import type { HostRight } from "../../contract/api.ts";
+import { isForwardedByContract, methodOf } from "../../contract/methods.ts";
 import { controlError } from "../../errors/control-errors.ts";
 import { NodeError } from "../../errors/errors.ts";
 import { nodeErrorOf } from "../../errors/told-errors.ts";
 import { NetworkError } from "../../transport/errors.ts";
-import type { Channel, Network } from "../../transport/network.ts";
+import type { Channel, Connection, Network } from "../../transport/network.ts";
 import type { AllowedHosts } from "../cluster/allowed-hosts.ts";
 import { Allowance } from "../peers/allowance.ts";
 import type { HostVersions } from "../peers/host-versions.ts";
 import { decodeJson, encodeJson } from "../peers/request.ts";
-import { Asked, COMMANDS_PROTOCOL, type Do, type Said, type TravellingMethod } from "./frames.ts";
+import { Asked, COMMANDS_PROTOCOL, type Do, PATIENCE_MS, type Said } from "./frames.ts";
 
 export type CommandTakerDeps = {
   hostName: string;
@@ -38,7 +39,12 @@ type Ticket = {
   madeAtMs: number;
   answer?: Promise<Said>;
   endedAtMs?: number;
+  /** One for each request for this command whose connection is open. */
   listeners: Set<(event: unknown) => void>;
+  newestEvent?: unknown;
+  userLeft: AbortController;
+  /** Runs while the other host has no connection on which it waits for the answer. */
+  absence?: NodeJS.Timeout;
 };
 
 /** How long an unused ticket stays valid. A command that arrives later is not run. */
@@ -55,25 +61,6 @@ const TICKETS_MAX = 1000;
  */
 const RECORDED_REFUSALS = { burst: 20, perSecond: 1 / 60 };
 
-/**
- * The rights that a host needs for each method. `drained` lists the VMs that `drain` has stopped, and `undrain` asks
- * for this list before it starts them. A test boot starts a guest and shows its console, so it is only for hosts that
- * may also take a VM's data away.
- */
-const RIGHTS: Readonly<Record<TravellingMethod, readonly HostRight[]>> = {
-  start: ["start"],
-  stop: ["stop"],
-  migrate: ["migrate"],
-  cancel: ["cancel"],
-  bandwidth: ["migrate"],
-  drained: ["start"],
-  maintenance: ["migrate"],
-  try: ["start", "migrate"],
-  "end-try": ["start", "migrate"],
-  "try-every": ["start", "migrate"],
-  "maintain-order": ["maintain"],
-};
-
 export class CommandTaker {
   readonly #deps: CommandTakerDeps;
   readonly #tickets = new Map<string, Ticket>();
@@ -86,9 +73,9 @@ export class CommandTaker {
 
   /** Registers the handler of other hosts' commands. Call it before the network starts. */
   async serve(network: Pick<Network, "handle">): Promise<void> {
-    await network.handle(COMMANDS_PROTOCOL, async (channel) => {
+    await network.handle(COMMANDS_PROTOCOL, async (channel, connection) => {
       try {
-        for await (const frame of channel.frames()) await this.#answer(channel, frame);
+        for await (const frame of channel.frames()) await this.#answer(channel, frame, connection);
         await channel.close();
       } catch (error) {
         // Ignore a lost connection. If the other host still wants the answer, it asks again on a new one.
@@ -101,7 +88,7 @@ export class CommandTaker {
     this.#stopping.abort(new Error("this host's daemon is stopping"));
   }
 
-  async #answer(channel: Channel, frame: Uint8Array): Promise<void> {
+  async #answer(channel: Channel, frame: Uint8Array, connection: Connection): Promise<void> {
     const { peer } = channel;
     const say = (said: Said): Promise<void> => channel.send(encodeJson(said));
     const asked = Asked.safeParse(decodeJson(frame));
@@ -120,7 +107,7 @@ export class CommandTaker {
       );
       return say(ticket);
     }
-    await this.#follow(asked.data, peer, say);
+    await this.#follow(asked.data, connection, say);
   }
 
   #newTicket(peer: string): Said {
@@ -132,32 +119,35 @@ export class CommandTaker {
       return { say: "error", error };
     }
     const id = randomUUID();
-    this.#tickets.set(id, { peer, madeAtMs: now, listeners: new Set() });
+    this.#tickets.set(id, { peer, madeAtMs: now, listeners: new Set(), userLeft: new AbortController() });
     return { say: "ticket", ticket: id };
   }
 
   /** Starts the command, unless it has been started already. Sends its progress and its answer. */
-  async #follow(command: Do, peer: string, say: (said: Said) => Promise<void>): Promise<void> {
+  async #follow(command: Do, connection: Connection, say: (said: Said) => Promise<void>): Promise<void> {
     const ticket = this.#tickets.get(command.ticket);
-    if (ticket?.peer !== peer || isExpired(ticket, this.#deps.nowMs())) return say({ say: "forgotten" });
-    let isSending = false;
-    const listener = (event: unknown): void => {
-      // While an earlier event is still being sent, leave out new ones. Only progress can be lost in this way, never
-      // the answer.
-      if (isSending) return;
-      isSending = true;
-      say({ say: "event", event }).then(
-        () => (isSending = false),
-        () => undefined,
-      );
-    };
+    if (ticket?.peer !== connection.peer || isExpired(ticket, this.#deps.nowMs()))
+      return say({ say: "forgotten" });
+    const listener = newestOnly((event) => say({ say: "event", event }));
     ticket.listeners.add(listener);
+    clearTimeout(ticket.absence);
+    const leave = (): void => ticket.userLeft.abort(new Error("the client has disconnected"));
+    const isInteractive = isForwardedByContract(command.method);
+    // The newest event may be a question to the user, which a lost connection has swallowed.
+    if (isInteractive && ticket.newestEvent !== undefined) listener(ticket.newestEvent);
+    if (command.hasLeft) leave();
+    const unwatch = connection.onClose(() => {
+      ticket.listeners.delete(listener);
+      if (isInteractive && ticket.listeners.size === 0)
+        ticket.absence = setTimeout(leave, PATIENCE_MS).unref();
+    });
     try {
       ticket.answer ??= this.#carryOut(command, ticket).finally(() => {
         ticket.endedAtMs = this.#deps.nowMs();
       });
       await say(await ticket.answer);
     } finally {
+      unwatch();
       ticket.listeners.delete(listener);
     }
   }
@@ -178,9 +168,11 @@ export class CommandTaker {
           if (refusal !== undefined) throw refusal;
         },
         emit: (event) => {
+          ticket.newestEvent = event;
           for (const listener of listeners) listener(event);
         },
         signal: this.#stopping.signal,
+        userLeft: ticket.userLeft.signal,
       },
     );
     if ("result" in answer) return { say: "result", result: answer.result };
@@ -195,7 +187,7 @@ export class CommandTaker {
     { method, params }: Pick<Do, "method" | "params">,
   ): Promise<HostRight | undefined> {
     const { allowed, isReturn } = this.#deps;
-    const lacked = RIGHTS[method].find((right) => !allowed.allows(peer, right));
+    const lacked = methodOf(method).forwarded!.needs.find((right) => !allowed.allows(peer, right));
     if (lacked === undefined) return undefined;
     // A host that may stop and start the VMs can drain this host without any migration.
     if (method === "maintenance" && allowed.allows(peer, params.on === true ? "stop" : "start"))
@@ -208,6 +200,22 @@ export class CommandTaker {
       return new NodeError("MAINTAIN_NOT_ALLOWED", { host: this.#deps.hostName, from });
     return new NodeError("COMMANDS_NOT_TAKEN", { host: this.#deps.hostName, from, command });
   }
+}
+
+/** Returns a function that sends events one at a time. An event that waits for its turn gives way to a newer one. */
+function newestOnly(send: (event: unknown) => Promise<void>): (event: unknown) => void {
+  let waiting: unknown[] = [];
+  let isSending = false;
+  const sendAll = async (): Promise<void> => {
+    isSending = true;
+    while (waiting.length > 0) await send(waiting.pop());
+    isSending = false;
+  };
+  return (event) => {
+    waiting = [event];
+    // Ignore a lost connection: the other host asks again on a new one.
+    if (!isSending) sendAll().catch(() => undefined);
+  };
 }
 
 function isExpired({ answer, madeAtMs, endedAtMs }: Ticket, nowMs: number): boolean {

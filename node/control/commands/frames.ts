@@ -15,33 +15,27 @@
  */
 
 import { z } from "zod";
-import { HOST_COMMANDS } from "../../contract/schemas/commands.ts";
+import { API_METHODS, methodOf } from "../../contract/methods.ts";
 
 export const COMMANDS_PROTOCOL = "/sojourn/commands/1.0.0";
+
+/** If the connection is lost, how long the asker keeps asking for the answer. */
+export const PATIENCE_MS = 60_000;
 
 const TEXT_LENGTH_MAX = 4096;
 const Text = z.string().max(TEXT_LENGTH_MAX);
 
-/** The methods of the control API that a host carries out for another one. */
-export const TRAVELLING = [
-  ...HOST_COMMANDS,
-  "bandwidth",
-  "drained",
-  "maintenance",
-  "try",
-  "end-try",
-  "try-every",
-  "maintain-order",
-] as const;
-export type TravellingMethod = (typeof TRAVELLING)[number];
-
-/** The request that carries a command. `by` is the user who gave the command on the asking host. */
+/**
+ * The request that carries a command. `by` is the user who gave the command on the asking host. `hasLeft`: that user no
+ * longer waits, as after Ctrl-C.
+ */
 const Do = z.object({
   ask: z.literal("do"),
   ticket: z.string().min(1).max(64),
-  method: z.enum(TRAVELLING),
+  method: z.enum(API_METHODS.filter((method) => methodOf(method).forwarded !== undefined)),
   params: z.record(z.string(), z.unknown()),
   by: z.string().max(256),
+  hasLeft: z.exactOptional(z.boolean()),
 });
 export type Do = z.infer<typeof Do>;
 

@@ -29,6 +29,22 @@ test("`sojourn allow` gives a host the right to commands, lists that right, and 
   expect(await said("beta", "--withdraw")).toBe("beta may no longer run commands on this host\n");
 });
 
+test("`sojourn allow` takes several hosts, leaves this one out, and changes nothing if a name is mistyped", async () => {
+  const asked: unknown[] = [];
+  await using daemon = await startTestDaemon({
+    hosts: () => hostRows,
+    allow: (params) => {
+      asked.push(params);
+      return { ...row, isAdmin: true };
+    },
+  });
+  const names = hostRows.map(({ hostName }) => hostName);
+  expect((await runSojourn(["allow", ...names, "nobody", "--admin"], daemon)).code).not.toBe(0);
+  expect(asked).toEqual([]);
+  expect((await runSojourn(["allow", ...names, "--admin"], daemon)).stdout).toContain("as trusted as root");
+  expect(asked).toEqual(hostRows.filter(({ self }) => !self).map(({ host }) => ({ host, admin: true })));
+});
+
 test.each([
   [["beta", "--only", "purge"], "use start, stop, migrate, cancel"],
   [["--withdraw"], "--withdraw and --only need the name of a host"],

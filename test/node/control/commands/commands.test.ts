@@ -1,6 +1,6 @@
 import { afterEach, beforeEach, describe, expect, test } from "vitest";
 import type { ApiCall } from "../../../../node/contract/api.ts";
-import { API_METHODS } from "../../../../node/contract/methods.ts";
+import { API_METHODS, methodOf } from "../../../../node/contract/methods.ts";
 import { COMMANDS_PROTOCOL } from "../../../../node/control/commands/frames.ts";
 import { decodeJson, encodeJson } from "../../../../node/control/peers/request.ts";
 import { NodeError } from "../../../../node/errors/errors.ts";
@@ -223,20 +223,6 @@ describe("when another host sends commands", () => {
     return answers.at(-1)!;
   }
 
-  const travelling = [
-    "maintenance",
-    "start",
-    "stop",
-    "migrate",
-    "cancel",
-    "bandwidth",
-    "drained",
-    "try",
-    "end-try",
-    "try-every",
-    "maintain-order",
-  ];
-
   test.each(["try", "end-try", "try-every"])(
     "a host that may only start domains cannot ask for %s",
     async (method) => {
@@ -249,7 +235,7 @@ describe("when another host sends commands", () => {
     },
   );
 
-  test.each(API_METHODS.filter((method) => !travelling.includes(method)))(
+  test.each(API_METHODS.filter((method) => methodOf(method).forwarded === undefined))(
     "another host cannot ask for %s, whatever it is allowed to do",
     async (method) => {
       const { alpha, beta } = await stage();

@@ -9,17 +9,13 @@ import { join } from "node:path";
 import type { ApiDeps } from "../../../../node/api/deps.ts";
 import { Dispatcher } from "../../../../node/api/dispatch.ts";
 import { travellingHandlers } from "../../../../node/api/domains/travelling-methods.ts";
+import { withForwarding } from "../../../../node/api/forwarding.ts";
 import { MigrationBook } from "../../../../node/api/migrations/migration-book.ts";
 import { domainElsewhere } from "../../../../node/api/names.ts";
 import { DrainedFile, type DrainNote } from "../../../../node/config/drained-file.ts";
 import { hostPaths } from "../../../../node/config/host-paths.ts";
-import type {
-  ApiHandlers,
-  AuditEntry,
-  Caller,
-  FarMethod,
-  HostCommand,
-} from "../../../../node/contract/api.ts";
+import type { Client } from "../../../../node/contract/answerer.ts";
+import type { ApiHandlers, AuditEntry, Caller, FarMethod, HostRight } from "../../../../node/contract/api.ts";
 import { AllowedHosts } from "../../../../node/control/cluster/allowed-hosts.ts";
 import { CommandSender } from "../../../../node/control/commands/command-sender.ts";
 import { CommandTaker } from "../../../../node/control/commands/command-taker.ts";
@@ -79,7 +75,8 @@ export class CommandHost {
   readonly #connections = new Map<string, MemoryConnection>();
   allowed!: AllowedHosts;
   dispatcher!: Dispatcher;
-  #handler!: ChannelHandler;
+  /** Answers the commands of other hosts. */
+  handler!: ChannelHandler;
   /** By how many ms this host's clock is ahead. */
   aheadMs = 0;
   /** Set if this host knows that it does not work with the other one. */
@@ -113,9 +110,9 @@ export class CommandHost {
       await this.#metadata.domains.put(handedOver, { sync: true });
     }
     const own = handlersOf(this.#options.handlers);
-    const handlers = { ...own, ...travellingHandlers(this.#deps, own) };
+    const handlers = withForwarding(this.#deps, { ...own, ...travellingHandlers(this.#deps, own) });
     this.dispatcher = new Dispatcher({ handlers, log: NO_LOG, audit });
-    await this.network.handle(COMMANDS_PROTOCOL, (...opened) => this.#handler(...opened));
+    await this.network.handle(COMMANDS_PROTOCOL, (...opened) => this.handler(...opened));
     await this.restart();
     await this.network.start();
   }
@@ -132,12 +129,11 @@ export class CommandHost {
       isReturn: async () => false,
       hostOf: async (domain) => (await domainElsewhere(this.#deps, domain))?.host,
     });
-    const handle = async (_: string, handler: ChannelHandler): Promise<void> =>
-      void (this.#handler = handler);
+    const handle = async (_: string, handler: ChannelHandler): Promise<void> => void (this.handler = handler);
     await taker.serve({ handle });
   }
 
-  async allow(host: CommandHost, commands: HostCommand[] = ["start", "stop", "migrate", "cancel"]) {
+  async allow(host: CommandHost, commands: HostRight[] = ["start", "stop", "migrate", "cancel"]) {
     await this.allowed.allow({
       host: host.network.self,
       commands,
@@ -156,6 +152,15 @@ export class CommandHost {
     return this.dispatcher.answer(
       { method, params: { ...params, anywhere: true } },
       { caller: ANNA, from: "local", emit: onEvent, signal: new AbortController().signal },
+    );
+  }
+
+  /** Calls a method as the command line does. */
+  call(method: string, params: object, client: Partial<Client> = {}) {
+    const signal = new AbortController().signal;
+    return this.dispatcher.answer(
+      { method, params },
+      { caller: ANNA, from: "local", emit: () => undefined, signal, ...client },
     );
   }
 
