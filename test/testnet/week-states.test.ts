@@ -6,6 +6,7 @@ import { type Listed, ListedStates } from "../../testnet/labs/week/listed-states
 import { command } from "../../testnet/labs/week/steps.ts";
 
 const UNTIL = "2100-01-01T00:00:00.000Z";
+let history: History;
 let listed: ListedStates;
 
 /** Point n has the disks after write n. The VM has had write 9. */
@@ -20,7 +21,7 @@ const lossIn = (list: Listed[]): string | undefined => listed.lossIn(onBeta(list
 
 beforeEach(() => {
   vi.useFakeTimers({ now: 0 });
-  const history = new History();
+  history = new History();
   for (let number = 1; number <= 9; number++) {
     vi.setSystemTime(number * 10_000);
     history.wrote(new Map([["root", Uint32Array.of(number)]]), Date.now());
@@ -78,4 +79,15 @@ test("newer points replace neither a last state, nor points that are set aside",
   listed.accept(onBeta(aside(2)), []);
   expect(lossIn(points(6, 5, 4))).toContain("1.2 (set aside)");
   expect(lossIn(aside(6, 5, 4))).toBeUndefined();
+});
+
+test("a last state goes with an arrival only if the VM was booted from it", () => {
+  const last = point(2, { ownEndUntil: UNTIL });
+  listed.accept(onBeta([last]), []);
+  listed.arrivedAt("beta");
+  expect(lossIn([])).toContain("1.2 (last state)");
+  listed.adopted("beta", history.at(point(3).at)[0]!);
+  expect(lossIn([])).toContain("1.2 (last state)");
+  listed.adopted("beta", history.at(last.at)[0]!);
+  expect(lossIn([])).toBeUndefined();
 });

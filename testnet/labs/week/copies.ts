@@ -65,7 +65,8 @@ export async function readAllPoints(
   const before = await operator.keptOn(host);
   for (const point of before.filter(isWanted)) {
     const { name } = point;
-    const read = await readPoint(operator, host, name).catch(async (error: unknown) => {
+    const reading = point.isChanged ? expectChanged(operator, host, point) : readPoint(operator, host, name);
+    const read = await reading.catch(async (error: unknown) => {
       const now = (await operator.keptOn(host)).map((each) => each.name);
       const isReplaced = !now.includes(name) && now.some((each) => !before.some((old) => old.name === each));
       if (!isReplaced) throw error;
@@ -73,6 +74,21 @@ export async function readAllPoints(
     if (read) history.expect(`point ${name} on ${host}`, read.contents, history.at(read.at));
     if (point !== before[0] || kindOf(point) === "set aside") readStates.add(keyOf(host, point));
   }
+}
+
+/** A point is listed as changed only after the lab has changed it, and `backup` never passes it off as sound. */
+async function expectChanged(operator: Operator, host: string, point: Listed): Promise<undefined> {
+  const { site, model } = operator;
+  const what = `point ${point.name} on ${host} is listed as changed`;
+  const wasChanged = Date.parse(point.at) <= (model.changedAtMs.get(host) ?? 0);
+  operator.expect(wasChanged, "point-lost", `${what}, and no other program has written to it`);
+  rmSync(site.path("scratch"), { recursive: true, force: true });
+  model.backups.delete("scratch");
+  const typed = command(host, `backup ${model.vm.name} --point ${point.name} --to scratch`);
+  const { code, text } = await operator.type(typed);
+  const isUnique = point.ownEndUntil !== undefined || point.laterStateUntil !== undefined;
+  const isTold = isUnique ? code === 0 && text.includes("another program") : text.includes("(POINT_CHANGED)");
+  operator.expect(isTold, "wrong-contents", `${what}, and \`backup\` says: ${text}`);
 }
 
 /** Reads each point once when a newer one has overwritten its blocks, and once more when it was set aside. */

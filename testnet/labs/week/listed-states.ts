@@ -6,11 +6,14 @@
 import type { Protection } from "../../../node/contract/api.ts";
 import { isSame } from "./contents.ts";
 import { eventually, type FaultKind } from "./fault.ts";
-import { type History, includes } from "./history.ts";
+import { type History, includes, type State } from "./history.ts";
 import { optionOf, type Step, verbOf } from "./steps.ts";
 
 type KeptPoint = NonNullable<Protection["kept"]>[number];
-export type Listed = Pick<KeptPoint, "name" | "at" | "ownEndUntil" | "laterStateUntil" | "setAsideUntil">;
+export type Listed = Pick<
+  KeptPoint,
+  "name" | "at" | "ownEndUntil" | "laterStateUntil" | "setAsideUntil" | "isChanged"
+>;
 /** The states of each host that is up. */
 export type Lists = ReadonlyMap<string, readonly Listed[]>;
 
@@ -25,6 +28,8 @@ export class ListedStates {
   readonly #keeps = new Map<string, { now: number; least: number }>();
   /** The hosts to which the VM has come since the last step. */
   readonly #arrivals = new Set<string>();
+  /** By host: the disks with which it has taken the VM over since the last step. */
+  readonly #adoptions = new Map<string, State>();
 
   constructor(history: History) {
     this.#history = history;
@@ -47,6 +52,11 @@ export class ListedStates {
   /** Notes that the VM has come to this host, or has got its settings from a copy. Its schedules may be others now. */
   arrivedAt(host: string): void {
     this.#arrivals.add(host);
+  }
+
+  /** Notes that this host has taken the VM over, and has booted it from these disks. */
+  adopted(host: string, state: State): void {
+    this.#adoptions.set(host, state);
   }
 
   /** Names a state that has gone without a reason; undefined if there is none. `schedules`: as the VM's host shows them. */
@@ -73,6 +83,7 @@ export class ListedStates {
     if (this.#arrivals.size > 0) for (const { hostName, keep = 1 } of schedules) this.#want(hostName, keep);
     for (const [host, keep] of this.#keeps) if (lists.has(host)) keep.least = keep.now;
     this.#arrivals.clear();
+    this.#adoptions.clear();
   }
 
   #want(host: string, now: number): void {
@@ -101,10 +112,18 @@ export class ListedStates {
     return newer.length + Number(this.#arrivals.has(host) && !isSetAside) >= keep;
   }
 
-  /** Whether the VM has come to the host, and has all writes of this ordinary point, whose files it has taken. */
+  /**
+   * Whether the VM has come to the host, has taken this point's files, and has all its writes. A last or later state may
+   * only go if the VM was booted from that very state.
+   */
   #isContinued(state: Listed, host: string): boolean {
-    const isIncluded = this.#history.at(state.at).some((each) => includes(this.#history.present, each));
-    return this.#arrivals.has(host) && kindOf(state) === undefined && isIncluded;
+    if (!this.#arrivals.has(host) || state.setAsideUntil !== undefined) return false;
+    const isOrdinary = kindOf(state) === undefined;
+    return this.#history
+      .at(state.at)
+      .some(
+        (each) => includes(this.#history.present, each) && (isOrdinary || each === this.#adoptions.get(host)),
+      );
   }
 }
 

@@ -118,6 +118,8 @@ export class Model {
   mayMeetDamage = false;
   /** The hosts whose replica was ever in `tampered`. Their last check may still say so. */
   readonly onceTampered: Set<string> = new Set();
+  /** By host: when the lab has last written to its replica, or cut that short. Only older points may count as changed. */
+  readonly changedAtMs: Map<string, number> = new Map();
   rescued: Rescued[] = [];
   readonly bystanders = new Bystanders();
   /** The host of each other VM, by the VM's name. */

@@ -78,6 +78,7 @@ const reuse: Action = {
     model.leftOn.delete(host);
     model.tampered.add(host);
     model.onceTampered.add(host);
+    model.changedAtMs.set(host, Date.now());
     if (reboots) await site.powerOn(host).then(() => untilMembersAgree(operator));
     // Sojourn may refuse a path that its records still name.
     if (isUp && words.includes("VM")) await addNeighbour(operator, host, path);

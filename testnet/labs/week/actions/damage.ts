@@ -167,6 +167,8 @@ async function afterDamageOfBackup(operator: Operator, step: Step, harm: Damage)
 
 async function afterDamageOnHost(operator: Operator, step: Step, harm: Damage): Promise<void> {
   const { model } = operator;
+  // A cut changes the file's size and time, as any program's write does. The other damage is silent.
+  if (harm.kind === "image" && step.words[2] === "cut") model.changedAtMs.set(step.host, Date.now());
   await useOnHost(operator, step, harm);
   let report = await checkCopies(operator, model.others[0]!);
   expectFound(operator, harm, !report.ok);

@@ -121,6 +121,7 @@ async function goOnFrom(
       why: `its last writes before ${host} took over`,
     });
   model.movedTo(host);
+  model.listed.adopted(host, state);
   history.continueFrom(state, sinceMs);
   // Writes that the VM has again need no rescue.
   model.rescued = model.rescued.filter((each) => !includes(state, each.state));

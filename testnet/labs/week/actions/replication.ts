@@ -130,6 +130,7 @@ const tamper: Action = {
     closeSync(file);
     operator.model.tampered.add(host);
     operator.model.onceTampered.add(host);
+    operator.model.changedAtMs.set(host, Date.now());
   },
 };
 
