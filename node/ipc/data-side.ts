@@ -410,6 +410,10 @@ export type RecoverySide = {
   testify(id: string): Promise<Testimony>;
   /** Starts checking the local replica for a takeover. Resolves after the attempt to repair known damage. */
   checkReplica(id: string): Promise<void>;
+  /** Says why a takeover could not keep the replica's other points; undefined if it could. */
+  pointsObstacle(id: string): Promise<string | undefined>;
+  /** Does the slow part of a failover's `adopt` ahead. Throws POINTS_KEPT. */
+  setPointsAside(id: string): Promise<void>;
   carryOut(id: string, heard: Heard): Promise<Deed>;
   carryOutAlone(id: string): Promise<Deed>;
   adopt(id: string, word: AdoptionWord): Promise<{ did: string }>;

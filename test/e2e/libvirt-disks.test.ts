@@ -258,6 +258,15 @@ describe.skipIf(LACK !== undefined)(
       expect(await move()).toBeLessThan(DISK_BYTES / 4);
       expect(await files()).toBe(`sda ${raw}.raw sdc ${image}.qcow2`);
 
+      // No undo log leads back to a point under other names, so a migration sets that aside.
+      await move();
+      await point();
+      await beta.call("unprotect", { domain: vm });
+      await exchange("sdc", "sdb");
+      await move();
+      const kept = (await alpha.call("points", { domain: vm })).flatMap(({ kept = [] }) => kept);
+      expect(kept.filter(({ setAsideUntil }) => setAsideUntil)).toHaveLength(1);
+
       const { id } = await alpha.call("show", { domain: vm });
       await sojourn(beta, `destroy ${vm} --purge`);
       expect(readdirSync(libvirt.path("beta", IMAGES)).filter((file) => file.includes(id))).toEqual([]);

@@ -25,7 +25,6 @@ const FailoverFacts = z.object({
   /** The former host was up, and had stopped asking for leases. */
   wasUp: z.exactOptional(z.boolean()),
   passedOver: z.exactOptional(z.string()),
-  pointsLost: z.exactOptional(z.string()),
 });
 
 /** Returns the failover that a certificate records; undefined if it records something else. */
@@ -40,12 +39,11 @@ export function failoverOf(certificate: CustodyReport["certificates"][number]): 
 
 /** For example: "web restarted on beta at 03:12, because alpha was lost; 5 s of writes are lost". */
 export function failoverText(name: string, failover: Failover, now: Date): string {
-  const { toName, fromName, atMs, wasUp, passedOver, pointsLost } = failover;
+  const { toName, fromName, atMs, wasUp, passedOver } = failover;
   const cause = wasUp ? `${fromName} could not run it` : `${fromName} was lost`;
   const damage =
     passedOver === undefined ? "" : `; the replica on ${passedOver} was damaged, and passed over`;
-  const dropped = pointsLost === undefined ? "" : `; ${pointsLost} there`;
-  return `${name} restarted on ${toName} at ${clockOf(atMs, now)}, because ${cause}; ${lossOf(failover, now)}${damage}${dropped}`;
+  return `${name} restarted on ${toName} at ${clockOf(atMs, now)}, because ${cause}; ${lossOf(failover, now)}${damage}`;
 }
 
 function lossOf({ isFromReplica, pointAtMs, silentSinceMs }: Failover, now: Date): string {

@@ -93,7 +93,7 @@ async function protect(
         ]),
     ...((schedule.keep ?? 1) > 1
       ? [
-          `a move or a failover of ${name} to ${hostName} sets the older points there aside, in a second copy of its disks; a failover waits only for a clone or a small copy`,
+          `a move or a failover of ${name} to ${hostName} sets the older points there aside, in a second copy of its disks; unless its file system can clone, the VM waits for that copy`,
         ]
       : []),
   ];

@@ -71,6 +71,5 @@ export const PastFailover = z.strictObject({
   silentSinceMs: Ms.describe("when the former host's next request for a lease was due").exactOptional(),
   wasUp: z.boolean().describe("the former host was up, and had stopped asking for leases").exactOptional(),
   passedOver: z.string().describe("the hosts whose replicas were damaged").exactOptional(),
-  pointsLost: z.string().describe("which recovery points the new host has given up").exactOptional(),
 });
 export type PastFailover = z.infer<typeof PastFailover>;

@@ -150,7 +150,8 @@ export class OwnCopies {
     if (adoption.from !== "replica") return { generation, waitsMs };
     const replica = await datedCopy(this.#deps, domain, { host: mine.host, generation });
     if (replica === undefined) return { obstacle: "another program has changed its replica" };
-    return { generation, waitsMs, replica };
+    const obstacle = await data().recovery.pointsObstacle(domain);
+    return obstacle === undefined ? { generation, waitsMs, replica } : { obstacle };
   }
 
   async #look(domain: string, claim: Claim): Promise<OwnCopy> {

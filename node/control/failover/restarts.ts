@@ -65,21 +65,27 @@ export class Restarts {
     const attempts = this.#of(id);
     if (attempts.isBusy || nowMs() < attempts.notBeforeMs) return;
     attempts.isBusy = true;
-    void this.#turns.run(async () => {
-      try {
-        await domain.act();
-        const due = this.#due(domain);
-        if (due !== undefined)
-          await (due === "boot" ? this.#boot(id, attempts) : this.#adopt(domain, due, attempts));
-        attempts.problem = undefined;
-        await domain.act();
-      } catch (error) {
+    void this.#restart(domain, attempts)
+      .catch((error: unknown) => {
         attempts.problem = messageOf(error);
         attempts.notBeforeMs = nowMs() + RETRY_MS;
         log.error("a VM with failover could not be restarted", { domain: id, reason: attempts.problem });
-      } finally {
+      })
+      .finally(() => {
         attempts.isBusy = false;
-      }
+      });
+  }
+
+  async #restart(domain: FailoverDomain, attempts: Attempts): Promise<void> {
+    // Copy the disks before taking a turn, so that other VMs do not wait for it.
+    if (this.#due(domain) !== "boot") await this.#deps.data().recovery.setPointsAside(domain.id);
+    await this.#turns.run(async () => {
+      await domain.act();
+      const due = this.#due(domain);
+      if (due !== undefined)
+        await (due === "boot" ? this.#boot(domain.id, attempts) : this.#adopt(domain, due, attempts));
+      attempts.problem = undefined;
+      await domain.act();
     });
   }
 

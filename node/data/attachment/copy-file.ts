@@ -20,8 +20,6 @@ const FLUSH_BYTES = 64 << 20;
 export type CopyOptions = {
   /** Set this to false if a later write to either file must not need new space. */
   mayClone?: boolean;
-  /** Called if the data has to be copied, because the file is not cloned. May throw. */
-  beforeCopy?(from: string): void;
   /** Called before `bytes` are written. Throws if they do not fit. */
   take?(bytes: number): void;
   /** The undo logs to apply to the copy. */
@@ -33,17 +31,15 @@ export type CopyOptions = {
 
 /** The copy is durable when this resolves. After a failure, a part of it may exist. */
 export function copyToFile(from: string | CopyFile, path: string, options: CopyOptions = {}): Promise<void> {
-  const { mayClone = true, beforeCopy, take, segments = () => [], onUnreadable, signal } = options;
+  const { mayClone = true, take, segments = () => [], onUnreadable, signal } = options;
   return closing(async (later) => {
     const file = typeof from === "string" ? { path: from, sizeBytes: sizeOfPath(from) } : from;
     const disk = onUnreadable ? new SalvagingStore(openCopy(file), onUnreadable) : openCopy(file);
     const source = later(new PointView(disk, { segments, rollBacks: () => 0 }));
     const stats = await stat(file.path);
     const isClone = mayClone && stats.isFile() && (await isCloned(file.path, path));
-    if (!isClone) {
-      beforeCopy?.(file.path);
+    if (!isClone)
       await FileBlockStore.create(path, { sizeBytes: stats.isFile() ? stats.size : file.sizeBytes }).close();
-    }
     const { sizeBytes, isQcow2, layer } = file;
     const copy = later(
       CopyAttachment.of([

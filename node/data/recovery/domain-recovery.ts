@@ -37,7 +37,7 @@ import { testimonyOf } from "./testimony.ts";
 export type DomainRecoveryDeps = FallbackDeps &
   DataDeps<"hostName" | "clock" | "log" | "changed"> & {
     migrations: Migrations;
-    points: Pick<IncomingPoints, "beforeAdoption" | "fromWhole" | "goBackTo">;
+    points: Pick<IncomingPoints, "adoptionObstacle" | "beforeAdoption" | "fromWhole" | "goBackTo">;
     replication: Pick<Replication, "ownEnd" | "migrationFailed">;
     sign: HostSigner;
     checks?: Pick<Checks, "arrived" | "beforeTakeover" | "doubted">;
@@ -73,6 +73,20 @@ export class DomainRecovery {
   async checkReplica(id: string): Promise<void> {
     await awaitDisks(this.#deps, id);
     await this.#deps.checks?.beforeTakeover(id);
+  }
+
+  pointsObstacle(id: string): Promise<string | undefined> {
+    return this.#deps.points.adoptionObstacle(id);
+  }
+
+  setPointsAside(id: string): Promise<void> {
+    const { domains, points } = this.#deps;
+    return domains.jobs.run({ id }, "recovery", async () => {
+      const [found, { incoming, outgoing }] = [await this.find(id), await this.testify(id)];
+      // The adoption decides what becomes of a migration, and sets the points aside itself then.
+      if (found === undefined || incoming !== undefined || outgoing !== undefined) return;
+      await points.fromWhole(id, () => points.beforeAdoption(found, { point: undefined, isFailover: true }));
+    });
   }
 
   testify(id: string): Promise<Testimony> {
@@ -315,8 +329,7 @@ export class DomainRecovery {
         reason: "a migration has written to its replica meanwhile; try again",
       });
     const choice = { point: named, isFailover: votes.election !== undefined, mayDropPoints: dropPoints };
-    const { notes = [], pointsLost } =
-      adoption.from === "replica" ? await this.#deps.points.beforeAdoption(found, choice) : {};
+    const notes = adoption.from === "replica" ? await this.#deps.points.beforeAdoption(found, choice) : [];
     const chosen = await this.#chosen(id, adoption.from, named, whole);
     const point = chosen?.point;
     const arrived = adoption.from === "replica" ? undefined : await this.#arrivedSettings(mine);
@@ -359,7 +372,6 @@ export class DomainRecovery {
     const dated = {
       ...(adoption.from === "replica" && { replica: chosen?.generation ?? adoption.replica }),
       ...(point && { pointAtMs: point.atMs }),
-      ...(pointsLost !== undefined && { pointsLost }),
     };
     const facts = { from: adoption.from, reason, user, previousOwner: previous, because, ...dated, ...votes };
     const damagedBytes = await domains.vbds.sums.damagedBytes(id);

@@ -8,7 +8,7 @@ import { isSameState, nameOfState } from "../../../protocol/points/kept.ts";
 import type { PointSenderMessage } from "../../../protocol/points/messages.ts";
 import { BLOCK_SIZE_BYTES } from "../../../protocol/units.ts";
 import { hasHome } from "../../../storage/files/disk-threads.ts";
-import type { KeptPointsRecord } from "../../../storage/metadata/point-records.ts";
+import type { HeldState, KeptPointsRecord } from "../../../storage/metadata/point-records.ts";
 import { presentPoint } from "../../../storage/metadata/point-repository.ts";
 import type { SumSeal } from "../../../storage/sums/sum-seal.ts";
 import { pointsText } from "../../contract/replication-notes.ts";
@@ -19,6 +19,7 @@ import type { HeldPoint, HeldPoints } from "../../ipc/held-points.ts";
 import type { Channel, Network } from "../../transport/network.ts";
 import { forgetForeignPaths } from "../domains/copies/foreign-paths.ts";
 import type { LeftOverItem } from "../domains/copies/left-over-items.ts";
+import { renamesOf } from "../domains/copies/renamed-copies.ts";
 import { awaitDisks, hangingDiskOf } from "../domains/disks/answering-disks.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
 import type { Job, Jobs } from "../domains/jobs.ts";
@@ -27,6 +28,7 @@ import { HAS_ZSTD } from "../transfer/packing/zstd.ts";
 import { exactPoint, namedPoint, type WholeState } from "./copy-state.ts";
 import { foreignWriteOf } from "./foreign-writes.ts";
 import { KeptPoints } from "./kept-points.ts";
+import { giveUpText } from "./last-states.ts";
 import {
   discardReplica,
   type LeftOverDeps,
@@ -39,7 +41,7 @@ import type { PinnedPoint, PinRequest } from "./point-pins.ts";
 import { PointReception, type ReceptionDeps, takeSchedules } from "./point-reception.ts";
 import { fallbackOf } from "./postcopy-undo.ts";
 import { isWorthContinuing, PrecopyUndo } from "./precopy-undo.ts";
-import { SetAsidePoints, type Shelf } from "./set-aside.ts";
+import { isPointsKept, type SetAsideOptions, SetAsidePoints, type Shelf } from "./set-aside.ts";
 import { keepExport, keepTerms } from "./terms.ts";
 
 export type IncomingPointsDeps = Omit<ReceptionDeps, "kept"> &
@@ -52,8 +54,7 @@ export type IncomingPointsDeps = Omit<ReceptionDeps, "kept"> &
 /** `mayDropPoints`: the operator gives the replica's other states up. */
 type AdoptionChoice = { point: string | undefined; isFailover: boolean; mayDropPoints?: boolean | undefined };
 
-/** An adoption's notes for the operator. `pointsLost` names the states that a failover has given up. */
-type AdoptionNotes = { notes: string[]; pointsLost?: string };
+type Losing = Pick<SetAsideOptions, "withNewest">;
 
 /** A session that has not sent its first message after this time is ended. */
 const FIRST_MESSAGE_TIMEOUT_MS = 10_000;
@@ -62,8 +63,6 @@ const AT_ONCE_MAX = 64;
 
 /** How often points that were set aside are checked for expiry. */
 const SWEEP_EVERY_MS = 3_600_000;
-/** A failover copies at most this much to set points aside, because the VM is down meanwhile. */
-const FAILOVER_COPY_BYTES_MAX = 2 * 2 ** 30;
 
 const ARRIVALS = ["reception", "import"] as const;
 
@@ -174,9 +173,19 @@ export class IncomingPoints {
     return this.#aside.pin(domain, request);
   }
 
+  /**
+   * Whether a migration of this VM cannot keep the replica's newest point by undo logs, because a disk has another name.
+   * That point then has to be set aside too: `withNewest`.
+   */
+  async losesNewest(domain: DomainDescription): Promise<boolean> {
+    const { metadata, self, domains } = this.#deps;
+    if ((await presentPoint(metadata, { domain: domain.id, self }))?.whole === undefined) return false;
+    return (await renamesOf({ metadata, hypervisor: domains.hypervisorFor(domain) }, domain)).copies.size > 0;
+  }
+
   /** Throws POINTS_KEPT if a guest on the replica would destroy points, and they cannot be set aside. */
-  refuseToLose(domain: { id: string }): Promise<void> {
-    return this.#aside.refuseToLose(domain.id);
+  refuseToLose(domain: { id: string }, losing: Losing = {}): Promise<void> {
+    return this.#aside.refuseToLose(domain.id, losing);
   }
 
   /** See `KeptPoints.keepIfLost`. Call this before `setAside`. */
@@ -188,8 +197,9 @@ export class IncomingPoints {
    * Sets aside the points that a migration to this host would destroy. Returns the earlier ones that gave way.
    * Call this after `settle`. Throws POINTS_KEPT.
    */
-  async setAside(domain: string, signal: AbortSignal): Promise<PointsLost | undefined> {
-    return (await this.#jobs.run({ id: domain }, "rollback", () => this.#aside.add(domain, { signal }))).lost;
+  async setAside(domain: string, signal: AbortSignal, losing: Losing = {}): Promise<PointsLost | undefined> {
+    const add = () => this.#aside.add(domain, { ...losing, signal });
+    return (await this.#jobs.run({ id: domain }, "rollback", add)).lost;
   }
 
   /** See `PrecopyUndo.of`. Call this after `settle`. */
@@ -204,37 +214,46 @@ export class IncomingPoints {
 
   /**
    * Prepares the adoption of the replica's state `point`, by default the newest one: sets all other states aside. Throws
-   * POINT_UNKNOWN. Unless the voters have decided, also throws POINTS_KEPT, and POINT_CHANGED for a point that the
-   * operator has not named. Only call this within `fromWhole`.
+   * POINT_UNKNOWN and POINTS_KEPT. Unless the voters have decided, also throws POINT_CHANGED for a point that the
+   * operator has not named. Returns notes for the operator. Only call this within `fromWhole`.
    */
   async beforeAdoption(
     { id, name: domain }: { id: string; name: string },
     { point, isFailover, mayDropPoints }: AdoptionChoice,
-  ): Promise<AdoptionNotes> {
+  ): Promise<string[]> {
     const { kept, hostName: host } = this.#deps;
-    if ((await kept.held(id)) === undefined) return { notes: [] };
+    if ((await kept.held(id)) === undefined) return [];
     await this.#refuseOthersFiles(id);
     const { state: chosen } = await kept.find(id, point);
     const isChanged = await kept.isChanged(id, point);
     if (isChanged && point === undefined && !isFailover)
       throw new NodeError("POINT_CHANGED", { domain, host, point: nameOfState(chosen), way: "adopt" });
     const notes = isChanged ? ["its disks have the changes of another program"] : [];
-    if (mayDropPoints) return { notes };
+    if (mayDropPoints) return notes;
+    const { saved, lost } = await this.#aside.add(id, allBut(chosen)).catch((error: unknown) => {
+      if (!isPointsKept(error)) throw error;
+      const { what, reason } = error.detail;
+      throw new NodeError("POINTS_KEPT", { domain, host, what, reason, isAdoption: true });
+    });
+    if (saved.length > 0) notes.push(`it has set aside its recovery ${pointsText(saved.map(nameOfState))}`);
+    if (lost) notes.push(`it has deleted the set-aside ${pointsText(lost.points)}: ${lost.reason}`);
+    return notes;
+  }
+
+  /** Says why an adoption of the newest state could not set the others aside; undefined if it could. */
+  async adoptionObstacle(id: string): Promise<string | undefined> {
+    const { kept, metadata, hostName, clock } = this.#deps;
+    const held = await kept.held(id);
+    if (held === undefined) return undefined;
     try {
-      const { saved, lost } = await this.#aside.add(id, {
-        only: (state) => !isSameState(state, chosen),
-        withNewest: true,
-        ...(isFailover && { copyBytesMax: FAILOVER_COPY_BYTES_MAX }),
-      });
-      if (saved.length > 0) notes.push(`it has set aside its recovery ${pointsText(saved.map(nameOfState))}`);
-      if (lost) notes.push(`it has deleted the set-aside ${pointsText(lost.points)}: ${lost.reason}`);
-      return { notes };
+      await this.#aside.refuseToLose(id, allBut(held.newest));
+      return undefined;
     } catch (error) {
-      if (!(error instanceof NodeError) || error.code !== "POINTS_KEPT") throw error;
-      const { what, reason } = error.detail as { what: string; reason: string };
-      if (!isFailover) throw new NodeError("POINTS_KEPT", { domain, host, what, reason, isAdoption: true });
-      const pointsLost = `${what} could not be set aside`;
-      return { notes: [...notes, `${pointsLost}: ${reason}`], pointsLost };
+      if (!isPointsKept(error)) throw error;
+      const { what, reason } = error.detail;
+      const { name } = (await metadata.domains.get(id))!;
+      const remedy = giveUpText(held, { name, host: hostName, nowMs: clock.wallMs() });
+      return `it cannot set aside ${what}: ${reason}; free some space there, or ${remedy}`;
     }
   }
 
@@ -309,12 +328,12 @@ export class IncomingPoints {
    * that the replica then equals, if that is certain. Leaves the blocks of a failed migration if the next one is faster
    * with them. Never rejects.
    */
-  async settle(domain: string): Promise<Point | undefined> {
+  async settle(domain: string, losing: Losing = {}): Promise<Point | undefined> {
     try {
       await this.#jobs.run({ id: domain }, "rollback", () => forgetForeignPaths(this.#deps, domain));
       return await this.#jobs.run({ id: domain }, "rollback", async () => {
         // Points can only be set aside from a complete replica.
-        if ((await isWorthContinuing(this.#deps, domain)) && !(await this.#aside.isNeeded(domain)))
+        if ((await isWorthContinuing(this.#deps, domain)) && !(await this.#aside.isNeeded(domain, losing)))
           return undefined;
         await this.#goBack(domain);
         return exactPoint(this.#deps, domain);
@@ -424,6 +443,11 @@ export class IncomingPoints {
       });
     return this.#jobs.begin({ id, host: peer }, isFromFile ? "import" : "reception");
   }
+}
+
+/** Selects the states that an adoption of `chosen` would destroy. */
+function allBut(chosen: HeldState): SetAsideOptions {
+  return { only: (state) => !isSameState(state, chosen), withNewest: true };
 }
 
 /** Converts the replica's states to the form sent to other processes and hosts, the newest first. */

@@ -8,10 +8,11 @@ import { toType } from "../../../protocol/command-text.ts";
 import type { DomainDescription } from "../../../protocol/messages.ts";
 import { preciousOf, type State } from "../../../protocol/points/kept.ts";
 import { NOBODY } from "../../../protocol/recovery.ts";
+import type { KeptPointsRecord } from "../../../storage/metadata/point-records.ts";
 import { NodeError } from "../../errors/errors.ts";
 import type { CopyStateDeps } from "./copy-state.ts";
 import type { KeptPoints } from "./kept-points.ts";
-import type { SetAsidePoints } from "./set-aside.ts";
+import { isPointsKept, type SetAsidePoints } from "./set-aside.ts";
 
 type Deps = Pick<CopyStateDeps, "clock" | "metadata"> & {
   kept: KeptPoints;
@@ -43,19 +44,26 @@ async function orRefusePoint(
   try {
     await step;
   } catch (error) {
-    if (!(error instanceof NodeError) || error.code !== "POINTS_KEPT") throw error;
-    const { what, reason: why, missing } = error.detail as { what: string; reason: string; missing?: string };
+    if (!isPointsKept(error)) throw error;
+    const { what, reason: why, missing } = error.detail;
     const held = await kept.held(id);
     const isUnowned = (await metadata.domains.get(id))?.owner === NOBODY;
-    const purge = isUnowned ? toType`sojourn destroy ${id} --purge` : toType`sojourn purge ${name}`;
-    const giveUp =
-      held !== undefined && preciousOf(held, clock.wallMs()).some(isLast)
-        ? `give that up with ${purge} there`
-        : `delete the older points with ${toType`sojourn protect ${name} --on ${host} --keep 1`}`;
+    const giveUp = giveUpText(held, { name, host, nowMs: clock.wallMs(), ...(isUnowned && { unowned: id }) });
     const reason =
       missing === undefined
         ? `the VM has other disks now, and this host cannot set aside ${what}: ${why}; free some space there, or ${giveUp}`
         : `the point would overwrite what is left of ${what}: ${why}; put that file back, or ${giveUp}`;
     throw new NodeError("PEER_REFUSED", { host, reason });
   }
+}
+
+/** Says how the operator deletes the states that cannot be set aside. `unowned`: the VM's id, if its owner is not known. */
+export function giveUpText(
+  held: KeptPointsRecord | undefined,
+  { name, host, nowMs, unowned }: { name: string; host: string; nowMs: number; unowned?: string },
+): string {
+  if (held === undefined || !preciousOf(held, nowMs).some(isLast))
+    return `delete the older points with ${toType`sojourn protect ${name} --on ${host} --keep 1`}`;
+  const purge = unowned ? toType`sojourn destroy ${unowned} --purge` : toType`sojourn purge ${name}`;
+  return `give that up with ${purge} there`;
 }

@@ -14,7 +14,7 @@ import type { PointsLost } from "../../../protocol/messages.ts";
 import { nameOfState } from "../../../protocol/points/kept.ts";
 import { BLOCK_SIZE_BYTES, type BlockRun } from "../../../protocol/units.ts";
 import type { BlockStore } from "../../../storage/blocks/block-store.ts";
-import { StorageError } from "../../../storage/errors.ts";
+import { isDiskFull, StorageError } from "../../../storage/errors.ts";
 import type { SpaceMeter } from "../../../storage/files/free-space.ts";
 import { isPresent } from "../../../storage/files/missing.ts";
 import type { SharedLog } from "../../../storage/logs/open-undo-logs.ts";
@@ -77,12 +77,15 @@ export class PostcopyUndo {
   readonly #deps: PostcopyUndoDeps;
   readonly #fallback: Fallback;
   readonly #source: SourceLink;
+  readonly #mayDropPoint: boolean;
   readonly #meter: SpaceMeter;
   readonly #logs = new Set<SharedLog>();
   #isOver = false;
   #givingUp: Promise<void> | undefined;
 
-  constructor(deps: PostcopyUndoDeps, fallback: Fallback, source: SourceLink) {
+  /** `mayDropPoint`: the operator lets the point go if its undo logs have no room. A restart of the daemon forgets that. */
+  constructor(deps: PostcopyUndoDeps, fallback: Fallback, source: SourceLink, { mayDropPoint = false } = {}) {
+    this.#mayDropPoint = mayDropPoint;
     this.#deps = deps;
     this.#fallback = fallback;
     this.#source = source;
@@ -123,20 +126,21 @@ export class PostcopyUndo {
   async #save(log: UndoLog, store: BlockStore, runs: readonly BlockRun[]): Promise<void> {
     if (this.#givingUp !== undefined) return this.#givingUp;
     const bytes = runs.reduce((sum, { count }) => sum + count * BLOCK_SIZE_BYTES, 0);
-    // Without the source, the point is worth the space that this host keeps in reserve.
-    if (!this.#meter.take(bytes) && this.#source.isUp())
+    // Otherwise the point is worth the space that this host keeps in reserve.
+    if (this.#mayDropPoint && !this.#meter.take(bytes) && this.#source.isUp())
       return this.#giveUp("there is no space for its undo log");
     await log.save(store, runs).catch((error: unknown) => this.#failed(error));
   }
 
   /**
-   * A guest that was handed over has to run, so the point gives way while the source can still send its blocks. Otherwise
-   * the write fails, or waits for space. A damaged log has lost the point already.
+   * A write that lacks space for the log waits, like any write to a full disk. A damaged log has lost the point already. A log
+   * on a failing disk would stop the guest for good, so it is given up while the source can still send its blocks.
    */
   async #failed(error: unknown): Promise<undefined> {
     if (this.#isOver) return;
     const isDamaged = error instanceof StorageError && error.code === "STORAGE_CORRUPT";
-    if (!isDamaged && !this.#source.isUp()) throw error;
+    const mayGiveWay = this.#source.isUp() && (this.#mayDropPoint || !isDiskFull(error));
+    if (!isDamaged && !mayGiveWay) throw error;
     await this.#giveUp(`its undo log cannot be written: ${messageOf(error)}`);
   }
 

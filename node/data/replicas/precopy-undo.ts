@@ -140,8 +140,9 @@ export class PrecopyUndo {
     const { known, files } = this.#replica;
     const fileOf = (name: string): VbdRecord | undefined =>
       replaced.includes(name) ? undefined : files.find((file) => file.name === name);
-    if (vbds.some(({ name, path }) => (fileOf(name)?.path ?? path) !== path))
-      await this.giveUp("a disk of the replica gets another file");
+    // A disk gets another path only if its own has gone, or has come to lead to other data, since `of`.
+    const moved = vbds.find(({ name, path }) => (fileOf(name)?.path ?? path) !== path);
+    if (moved !== undefined) await this.#withoutLog(`${fileOf(moved.name)!.path} has gone`);
     if (!this.keepsPoint) return undefined;
     const sized = known.vbds.map((vbd) => {
       const { sizeBytes } = vbds.find(({ name }) => name === vbd.name && !replaced.includes(name)) ?? vbd;
@@ -217,12 +218,12 @@ export class PrecopyUndo {
   }
 
   /** Stores that the replica has no point any more, and deletes the undo logs. Idempotent. */
-  giveUp(reason: string): Promise<void> {
-    this.#givingUp ??= this.#giveUp(reason);
+  giveUp(reason: string, { isSetAside = false } = {}): Promise<void> {
+    this.#givingUp ??= this.#giveUp(reason, { isSetAside });
     return this.#givingUp;
   }
 
-  async #giveUp(reason: string): Promise<void> {
+  async #giveUp(reason: string, { isSetAside }: { isSetAside: boolean }): Promise<void> {
     const { kept, metadata, self, clock, log } = this.#deps;
     const { domain, whole } = this.#replica.point;
     await this.close();
@@ -233,6 +234,7 @@ export class PrecopyUndo {
       replicas: [overwrittenLabel({ domain, host: self, updatedAt }, whole)],
       ...(record && { point: withoutWayBack(record) }),
     });
+    if (isSetAside) return;
     const point = nameOfState(whole);
     log.warn("a migration overwrites a recovery point, which is lost if the migration fails", {
       domain,

@@ -66,12 +66,12 @@ export type SetAsideOptions = {
   only?(state: HeldState): boolean;
   /** The replica's present state would be lost too, although it is an ordinary point. */
   withNewest?: boolean;
-  /** Give up if more than this has to be copied, because the file system cannot clone files. */
-  copyBytesMax?: number;
   /** Also keep the newest existing folder of set-aside points. */
   sparesNewest?: boolean;
   signal?: AbortSignal;
 };
+
+type KeptDetail = { what: string; reason: string; missing?: string };
 
 const Manifest = z.object({
   untilMs: z.number(),
@@ -123,8 +123,8 @@ export class SetAsidePoints {
   }
 
   /** Throws POINTS_KEPT if the replica has points that a guest would destroy, and they cannot be set aside. */
-  async refuseToLose(domain: string): Promise<void> {
-    const plan = await this.#plan(domain, {});
+  async refuseToLose(domain: string, options: SetAsideOptions): Promise<void> {
+    const plan = await this.#plan(domain, options);
     if (plan === undefined) return;
     await this.#refuseIncomplete(plan);
     await this.#refuseForeign(plan);
@@ -183,8 +183,8 @@ export class SetAsidePoints {
   }
 
   /** Whether a guest on the replica would destroy points that are not set aside yet. */
-  async isNeeded(domain: string): Promise<boolean> {
-    return (await this.#plan(domain, {})) !== undefined;
+  async isNeeded(domain: string, options: SetAsideOptions): Promise<boolean> {
+    return (await this.#plan(domain, options)) !== undefined;
   }
 
   /** Returns the points that `add` would delete now. */
@@ -377,11 +377,13 @@ export class SetAsidePoints {
     );
   }
 
-  #refusal({ domain, lost }: Plan, reason: string, missing?: string): NodeError {
+  #refusal({ domain, lost, live }: Plan, reason: string, missing?: string): NodeError {
     const older = lost.filter(({ ownEndUntilMs }) => ownEndUntilMs === undefined).length;
     const later = lost.filter(({ isLaterState }) => isLaterState).length;
     const what = [
-      ...(older > 0 ? [older === 1 ? "an older point" : `${older} older points`] : []),
+      ...(older > 0
+        ? [ordinaryText(older, { hasNewest: lost[0] === live.newest && !lost[0].ownEndUntilMs })]
+        : []),
       ...(later > 0 ? ["a later state"] : []),
       ...(older + later < lost.length ? ["its own last state from before the adoption"] : []),
     ].join(" and ");
@@ -397,18 +399,13 @@ export class SetAsidePoints {
   async #copy(
     { domain, files, live, skipped, held, bytes: neededBytes }: Plan,
     folder: string,
-    { copyBytesMax = Infinity, signal }: SetAsideOptions,
+    { signal }: SetAsideOptions,
   ): Promise<Shelf["seals"]> {
     const { paths, kept, room, domains, hostName: host } = this.#deps;
     await room.makeRoom(neededBytes);
     const meter = room.meter();
-    let copiedBytes = 0;
     const copying: CopyOptions = {
       signal,
-      beforeCopy: (from) => {
-        copiedBytes += occupiedBytes(from);
-        if (copiedBytes > copyBytesMax) throw new Error("a copy of the VM's disks would take too long");
-      },
       take: (bytes) => {
         if (!meter.take(bytes)) throw new Error("the host's disk has no spare space left");
       },
@@ -458,6 +455,11 @@ export class SetAsidePoints {
   }
 }
 
+/** Whether the error is the refusal to set points aside. */
+export function isPointsKept(error: unknown): error is NodeError & { detail: KeptDetail } {
+  return error instanceof NodeError && error.code === "POINTS_KEPT";
+}
+
 /** Returns the states, the newest first. */
 export function statesOf({ newest, older }: KeptPointsRecord): HeldState[] {
   return [newest, ...older];
@@ -465,6 +467,11 @@ export function statesOf({ newest, older }: KeptPointsRecord): HeldState[] {
 
 export function imageIn(folder: string, { name, isQcow2 }: { name: string; isQcow2?: true }): string {
   return join(folder, `${name}.${isQcow2 ? "qcow2" : "raw"}`);
+}
+
+function ordinaryText(count: number, { hasNewest }: { hasNewest: boolean }): string {
+  if (hasNewest) return count === 1 ? "a point" : `${count} points`;
+  return count === 1 ? "an older point" : `${count} older points`;
 }
 
 function sumsIn(folder: string, vbd: string): string {

@@ -104,7 +104,8 @@ export class MigrationService implements MigrationSide {
       const domain = this.#deps.domains.layers.store.unmasked(asked);
       const hypervisor = this.#deps.domains.hypervisorFor(domain);
       const request = { ...candidate, domain, isOff: isOffState(state), hypervisor };
-      await this.#deps.points.refuseToLose(domain);
+      const { points } = this.#deps;
+      await points.refuseToLose(domain, { withNewest: await points.losesNewest(domain) });
       const { copies, need } = await examineCopies(this.#deps, request);
       const layers = (await this.#deps.domains.layers.lackedBy(domain)).map(({ sha256 }) =>
         maskedHash(sha256),

@@ -197,7 +197,8 @@ export class DomainReception {
     const host = { ...this.#deps, hypervisor: this.#deps.domains.hypervisor(domain.hypervisor) };
     const renames = await renamesOf(host, domain);
     if (renames.copies.size === 0) return;
-    await this.undo?.giveUp("a disk has another name now");
+    // The point is set aside, unless the operator has let it go: see `IncomingPoints.losesNewest`.
+    await this.undo?.giveUp("a disk has another name now", { isSetAside: !this.undo.mayDropPoint });
     await renameCopies(host, domain.id, renames);
   }
 
@@ -563,7 +564,7 @@ export class DomainReception {
             this.#postcopyUndo = undefined;
             throw error;
           })
-        : Promise.resolve(fallback && new PostcopyUndo(this.#deps, fallback, this.source));
+        : Promise.resolve(fallback && new PostcopyUndo(this.#deps, fallback, this.source, this.undo));
     return this.#postcopyUndo;
   }
 

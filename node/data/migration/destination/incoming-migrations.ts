@@ -44,7 +44,10 @@ export type IncomingDeps = CopiesDeps &
      * of them owns the VM now. Undefined if it did not have to ask.
      */
     thawed(domain: string): Promise<void> | undefined;
-    points: Pick<IncomingPoints, "settle" | "refuseToLose" | "keepIfLost" | "setAside" | "precopyUndo">;
+    points: Pick<
+      IncomingPoints,
+      "settle" | "refuseToLose" | "keepIfLost" | "losesNewest" | "setAside" | "precopyUndo"
+    >;
     replication: Pick<Replication, "lacking">;
     checkArrival(domain: string, known: { areDisksSound: boolean }): Promise<void>;
   };
@@ -420,19 +423,23 @@ export class IncomingMigrations {
     const { domain, state } = unpacked(incoming.domain);
     const request = { domain, generation, source, bytesNeeded: dataBytes, isOff: isOffState(state) };
     const { points } = this.#deps;
+    const losing = { withNewest: false };
     try {
-      if (!incoming.mayDropPoints) await points.refuseToLose(domain);
+      losing.withNewest = await points.losesNewest(domain);
+      if (!incoming.mayDropPoints) await points.refuseToLose(domain, losing);
     } catch (error) {
       return { refused: refusalOf(error) };
     }
-    const point = await points.settle(domain.id);
+    const point = await points.settle(domain.id, losing);
     const found = await this.#examine(request);
     if ("refused" in found) return found;
     reception.doubt = found.doubt;
     this.#deps.room.promise(migration, found.need);
     try {
       if (found.doubt === undefined) await points.keepIfLost(domain.id, { owner: source, generation });
-      const pointsLost = incoming.mayDropPoints ? undefined : await points.setAside(domain.id, signal);
+      const pointsLost = incoming.mayDropPoints
+        ? undefined
+        : await points.setAside(domain.id, signal, losing);
       reception.undo = found.doubt === undefined ? await points.precopyUndo(domain) : undefined;
       if (reception.undo !== undefined) reception.undo.mayDropPoint = incoming.mayDropPoints === true;
       return {

@@ -30,6 +30,7 @@ type Facts = {
   leaseObstacle?: string;
   freeBytes?: number;
   stale?: string;
+  pointsObstacle?: string;
 };
 
 function copyWith(facts: Facts): Promise<OwnCopy> {
@@ -69,6 +70,7 @@ function copiesWith(facts: Facts, otherParts: object = {}): OwnCopies {
       recovery: {
         find: async () => ({ description: { id: "web", memoryBytes: 2 * GIB } }),
         testify: async () => testimony,
+        pointsObstacle: async () => facts.pointsObstacle,
       },
       migrations: { freeMemory: async () => freeBytes },
     }),
@@ -115,6 +117,7 @@ test.each<[string, Facts]>([
   ["delta has the VM", { adopter: "delta" }],
   ["it has recently failed to boot the VM", { isUnable: true }],
   ["its replica gets no recovery points", { stale: "gets no recovery points" }],
+  ["it cannot set aside 2 older points", { pointsObstacle: "it cannot set aside 2 older points" }],
   ["it has no fuse", { leaseObstacle: "it has no fuse" }],
   ["it has 1GiB of memory free, and the VM needs 2GiB", { freeBytes: GIB }],
 ])("a host does not start its copy, and says: %s", async (obstacle, facts) => {

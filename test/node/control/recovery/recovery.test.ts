@@ -56,6 +56,8 @@ beforeEach(async () => {
       find: async () => ({ id: "d", name: "web", description: { id: "d", name: "web", ...vbds } }),
       testify: async () => mine,
       checkReplica: async () => undefined,
+      pointsObstacle: async () => undefined,
+      setPointsAside: async () => undefined,
       adopt: async (_: string, { heard }: AdoptionWord) => {
         did.push(`adopted above ${heard}`);
         mine = { ...mine, claim: { owner: "A", generation: heard + 1 }, guest: "running" };

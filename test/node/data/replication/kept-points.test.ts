@@ -433,7 +433,7 @@ function writeAsAnotherProgram(): void {
 
 async function adopt(point?: string, isFailover = false): Promise<string[]> {
   const prepare = () => hosts.points.beforeAdoption({ id: ID, name: "web" }, { point, isFailover });
-  return (await hosts.points.fromWhole(ID, prepare)).notes;
+  return hosts.points.fromWhole(ID, prepare);
 }
 
 test.each(["a whole point", "an incomplete recovery point"])(
@@ -741,13 +741,15 @@ test("a starting daemon deletes points whose time is over, and what a crash has 
   expect(await setAsideFolders(paths, ID)).toEqual([]);
 });
 
-test("a failover sets an own end aside, and goes on without room for that, but says so", async () => {
+test("a host that cannot set an own end aside is no candidate for a failover, and keeps it", async () => {
   await keepOwnEnd();
   await send(1, 1);
+  expect(await hosts.points.adoptionObstacle(ID)).toBeUndefined();
   hosts.beta.limits.freeBytesMin = FULL;
-  expect(await adopt(undefined, true)).toEqual([
-    expect.stringContaining("could not be set aside: the copy needs"),
-  ]);
+  expect(await hosts.points.adoptionObstacle(ID)).toMatch(
+    /its own last state.*the copy needs.*sojourn purge web/,
+  );
+  await expect(adopt(undefined, true)).rejects.toMatchObject({ code: "POINTS_KEPT" });
   hosts.beta.limits.freeBytesMin = 1;
   expect(await adopt(undefined, true)).toEqual(["it has set aside its recovery point 3.1"]);
 });

@@ -59,6 +59,17 @@ describe("an adoption", () => {
     expect(await statesOn(beta, id)).toEqual({ "1.2": 2, "1.1": 1 });
     await beta.adopt(id, { dropPoints: true });
   });
+
+  test("copies nothing more if a failover has set the points aside ahead", async () => {
+    const { alpha, beta, id } = await replicated(2);
+    await alpha.stop();
+    await beta.service.recovery.setPointsAside(id);
+    beta.process.limits.freeBytesMin = Number.MAX_SAFE_INTEGER;
+    expect(await beta.service.recovery.pointsObstacle(id)).toBeUndefined();
+    await beta.adopt(id);
+    await beta.write(id, { block: 0, byte: 99 });
+    expect(await statesOn(beta, id)).toEqual({ "1.2": 2, "1.1": 1 });
+  });
 });
 
 test("a renamed disk sets the points aside", async () => {

@@ -2,11 +2,13 @@
 
 import {
   closeSync,
+  copyFileSync,
   openSync,
   readdirSync,
   readFileSync,
   readlinkSync,
   rmSync,
+  symlinkSync,
   truncateSync,
   writeFileSync,
 } from "node:fs";
@@ -259,7 +261,7 @@ test("a point whose undo log has missed a write is not offered again", async () 
   expect(await firstBytes(beta, id)).toEqual([8, ...LATER.slice(1)]);
 });
 
-test("without spare space in post-copy, the point gives way only while the source is connected", async () => {
+test("without spare space in post-copy, the point stays until the last block", async () => {
   const stage = await lostInPostCopy(await replicated());
   const { beta, id } = stage;
   await beta.restart();
@@ -271,8 +273,34 @@ test("without spare space in post-copy, the point gives way only while the sourc
   beta.process.steps.on = (step) =>
     void (step === "destination-before-synchronised-persist" && atEnd.resolve(undoLogsOn(beta, id)));
   await finishPostCopy(stage);
-  expect(await atEnd.promise).toEqual([]);
+  expect(await atEnd.promise).not.toEqual([]);
   expect(await firstBytes(beta, id)).toEqual([8, 2, 2, 3]);
+});
+
+test.skipIf(lackFor("ext4"))("post-copy waits for space for the undo log, and keeps the point", async () => {
+  const stage = await lostInPostCopy(await replicated());
+  const { alpha, beta, id } = stage;
+  await beta.stop();
+  const disk = new SmallDisk("ext4");
+  onTestFinished(() => disk.remove());
+  const name = undoLogsOn(beta, id).find((each) => each.startsWith("root"))!;
+  const path = join(beta.parts.paths.domainFolder(id), name);
+  copyFileSync(path, join(disk.path, name));
+  rmSync(path);
+  symlinkSync(join(disk.path, name), path);
+  const ballast = disk.fill();
+  await beta.start();
+  const hasArrived = Promise.withResolvers<void>();
+  let arrivals = 0;
+  // Only a block that could not be stored arrives twice.
+  beta.process.steps.on = (step) =>
+    void (step === "destination-postcopy" && ++arrivals > 2 && hasArrived.resolve());
+  await alpha.start();
+  await hasArrived.promise;
+  expect(await beta.service.recovery.fallback(id)).toBe("1.1");
+  rmSync(ballast);
+  await expect.poll(() => beta.parts.metadata.journal.list(), { interval: 5, timeout: 20_000 }).toEqual([]);
+  expect((await beta.disk(id)).equals(await alpha.disk(id))).toBe(true);
 });
 
 test("a host that is fenced in post-copy keeps its point", async () => {
