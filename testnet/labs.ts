@@ -42,6 +42,12 @@ export const LABS = {
     needs: LIBVIRT,
     minutes: 2,
   },
+  "mixed-libvirt": {
+    shows: "VMs move, and are adopted and restored, between libvirt 9.0 and 11.3",
+    file: "hosts/libvirt/versions.ts",
+    needs: [...LIBVIRT, ...programs("as")],
+    minutes: 5,
+  },
   xen: {
     shows: "the same on nested Xen hosts",
     file: "hosts/xen/run.ts",

@@ -34,10 +34,14 @@ const WEEKS: Draw[] = [
   (_, seed) => labStep("week-lanes", weeks(seed), { minutes: 4, needs: [ROOT], before: WITH_LANES }),
   (_, seed) => labStep("week-layers", `--layers ${weeks(seed)}`, { minutes: 4, needs: LAYERS }),
   (dice, seed) =>
-    labStep("week-libvirt", `--libvirt --debian ${dice.pick(DEBIAN_RELEASES)} ${weeks(seed)}`, {
-      minutes: 4,
-      needs: LIBVIRT,
-    }),
+    labStep(
+      "week-libvirt",
+      `--libvirt --debian ${dice.pick([...DEBIAN_RELEASES, "mixed", "mixed"])} ${weeks(seed)}`,
+      {
+        minutes: 4,
+        needs: LIBVIRT,
+      },
+    ),
 ];
 
 const RANDOMISED: Draw[] = [

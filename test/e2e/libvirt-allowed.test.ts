@@ -9,12 +9,11 @@ import { join } from "node:path";
 import { afterAll, beforeAll, describe, expect, it } from "vitest";
 import { Cluster, type ClusterHost } from "../../testnet/harness/cluster.ts";
 import { commandLine } from "../../testnet/harness/executable.ts";
-import type { Release } from "../../testnet/hosts/libvirt/host-root.ts";
+import { USUAL_RELEASES } from "../../testnet/hosts/libvirt/host-root.ts";
 import { LibvirtHosts, libvirtLacks } from "../../testnet/hosts/libvirt/libvirt-hosts.ts";
 import { stallAt } from "./libvirt-disk-stage.ts";
 
-const RELEASE = (process.env.DEBIAN ?? "12") as Release;
-const LACK = libvirtLacks(RELEASE);
+const LACK = libvirtLacks();
 const MACHINES = join(import.meta.dirname, "../node/hypervisors/libvirt/machines");
 const BACKUP = "/var/tmp/backup";
 
@@ -71,7 +70,7 @@ describe.skipIf(LACK !== undefined)(`machines with many settings${LACK ? ` (lack
   }
 
   beforeAll(async () => {
-    libvirt = await LibvirtHosts.start(["alpha", "beta"], RELEASE);
+    libvirt = await LibvirtHosts.start(["alpha", "beta"]);
     const config = { faults: true, migration: { networksAllowed: ["bridge:lo", "user"] } };
     cluster = await Cluster.start({ names: ["alpha", "beta"], place: (name) => libvirt.place(name), config });
     [alpha, beta] = [cluster.host("alpha"), cluster.host("beta")];
@@ -91,7 +90,7 @@ describe.skipIf(LACK !== undefined)(`machines with many settings${LACK ? ` (lack
     await expectToMove("defined");
   });
 
-  it.runIf(RELEASE === "sid")(
+  it.runIf(USUAL_RELEASES === "sid")(
     "a machine with a <varstore> and other new settings arrives with them",
     async () => {
       // Debian has no template for these variables yet.

@@ -9,11 +9,11 @@ import { expect } from "vitest";
 import { Cluster, type ClusterHost } from "../../testnet/harness/cluster.ts";
 import { commandLine } from "../../testnet/harness/executable.ts";
 import { until } from "../../testnet/harness/waiting.ts";
+import { USUAL_RELEASES } from "../../testnet/hosts/libvirt/host-root.ts";
 import { IMAGES } from "../../testnet/hosts/libvirt/install.ts";
 import { type HostOptions, LibvirtHosts, libvirtLacks } from "../../testnet/hosts/libvirt/libvirt-hosts.ts";
 
-const RELEASE = process.env.DEBIAN === "13" ? "13" : "12";
-export const LACK = libvirtLacks(RELEASE);
+export const LACK = libvirtLacks();
 
 /** `driver`: attributes of `<driver>`, and `inDriver` its children. `more`: other children of `<disk>`. */
 export type Disk = {
@@ -37,7 +37,7 @@ export type Stage = {
 };
 
 export async function startStage(names = ["alpha", "beta"], options: HostOptions = {}): Promise<Stage> {
-  const libvirt = await LibvirtHosts.start(names, RELEASE, options);
+  const libvirt = await LibvirtHosts.start(names, USUAL_RELEASES, options);
   const cluster = await Cluster.start({
     names,
     place: (name) => libvirt.place(name),

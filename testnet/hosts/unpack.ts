@@ -5,7 +5,7 @@
  */
 
 import { messageOf } from "../../protocol/errors.ts";
-import { unpackLibvirt } from "./libvirt/host-root.ts";
+import { USUAL_RELEASES, unpackLibvirt } from "./libvirt/host-root.ts";
 import { libvirtLacks } from "./libvirt/libvirt-hosts.ts";
 import { buildModularDaemons } from "./libvirt/modular-daemons.ts";
 import { unpackNewestSchemas } from "./libvirt/newest-schema.ts";
@@ -22,7 +22,7 @@ async function unpackPackages(): Promise<void> {
   );
   if (isNamed("xen")) await xenPackages(XEN_CACHE, console.log);
   if (isNamed("libvirt") || isNamed("modular")) {
-    await unpackLibvirt("12");
+    await unpackLibvirt(USUAL_RELEASES);
     const lack = libvirtLacks();
     if (lack !== undefined) console.log(`libvirt hosts cannot run here: there is no ${lack}`);
   }

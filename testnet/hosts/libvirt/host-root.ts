@@ -6,11 +6,23 @@
 import { existsSync, readFileSync } from "node:fs";
 import { mkdir, rename, rm, symlink, writeFile } from "node:fs/promises";
 import { join } from "node:path";
+import { z } from "zod";
 import { Apt, UNSTABLE } from "../qemu/packages.ts";
 import { MERGED, unpack } from "../xen/packages.ts";
 
 export const RELEASES = { "12": "bookworm", "13": "trixie", sid: UNSTABLE } as const;
 export type Release = keyof typeof RELEASES;
+
+/** The releases of a group of hosts. With `mixed`, they have Debian 12 and 13 in turn: libvirt 9.0 and 11.3. */
+export const RELEASE_CHOICES = ["12", "13", "sid", "mixed"] as const;
+export type Releases = (typeof RELEASE_CHOICES)[number];
+
+/** `DEBIAN=sid` in the environment lets the tests use another release's libvirt and QEMU. */
+export const USUAL_RELEASES: Releases = z.enum(RELEASE_CHOICES).default("12").parse(process.env.DEBIAN);
+
+export function eachOf(releases: Releases): Release[] {
+  return releases === "mixed" ? ["12", "13"] : [releases];
+}
 
 const CACHE = join(import.meta.dirname, "..", "..", "..", ".cache", "libvirt");
 const TOOLS = [
@@ -37,9 +49,12 @@ export function isUnpacked(release: Release): boolean {
   return existsSync(path) && readFileSync(path, "utf8") === packagesOf(release).join("\n");
 }
 
-/** Downloads and unpacks the packages, unless the cache has them. Takes about a minute. */
-export async function unpackLibvirt(release: Release): Promise<void> {
-  if (isUnpacked(release)) return;
+/** Downloads and unpacks the packages, unless the cache has them. Takes about a minute for each release. */
+export async function unpackLibvirt(releases: Releases): Promise<void> {
+  for (const release of eachOf(releases)) if (!isUnpacked(release)) await unpackRelease(release);
+}
+
+async function unpackRelease(release: Release): Promise<void> {
   const root = rootOf(release);
   const partial = `${root}.partial`;
   const apt = await Apt.open(`${root}.apt`, RELEASES[release]);

@@ -80,17 +80,23 @@ export async function whileOff(stage: LibvirtStage, say: Say): Promise<void> {
   }
 }
 
-/** Protects the domain on the other host, loses its own, and starts the copy. */
-export async function afterLoss(stage: LibvirtStage, say: Say): Promise<void> {
+/** Protects the domain on the other host, loses its own, and starts the copy. `verify` asks the guest before the loss. */
+export async function adoptOnOther(stage: LibvirtStage, verify: () => Promise<void>): Promise<void> {
   const [lost, heir, domain] = [stage.at, stage.other, stage.name];
-  const firmware = await stage.firmware();
   await stage.sojourn(lost, "protect", domain, "--on", heir.name, "--every", "1m");
   await until("the copy is whole", async () => (await lost.call("points", { domain }))[0]?.point);
-  await stage.verify();
+  await verify();
   await lost.kill9();
   await stage.virsh(lost, "destroy");
   await stage.sojourn(heir, "recover", domain, "--adopt", "--although-alive", "--reason", "its host is lost");
   stage.at = heir;
+}
+
+/** The adopted domain has its TPM and its UEFI variables, and the lost host does not start it again. */
+export async function afterLoss(stage: LibvirtStage, say: Say): Promise<void> {
+  const [lost, heir] = [stage.at, stage.other];
+  const firmware = await stage.firmware();
+  await adoptOnOther(stage, () => stage.verify());
   await stage.verify({ hasBooted: true });
   const kept = await stage.firmware();
   strictEqual(kept.key, firmware.key, "the TPM's key");

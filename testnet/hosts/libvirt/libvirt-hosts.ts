@@ -15,7 +15,7 @@ import { quietly } from "../../../protocol/errors.ts";
 import type { Place } from "../../harness/cluster.ts";
 import { killProcessesWithin, killQuietly, mountNamespaceOf } from "../../harness/processes.ts";
 import { until } from "../../harness/waiting.ts";
-import { isUnpacked, type Release, rootOf } from "./host-root.ts";
+import { eachOf, isUnpacked, type Release, type Releases, rootOf, USUAL_RELEASES } from "./host-root.ts";
 import { MODULAR_DAEMONS, MODULAR_FILES } from "./modular-daemons.ts";
 
 const CHECKOUT = join(import.meta.dirname, "../../..");
@@ -24,10 +24,12 @@ const IDLE_SECONDS = 3;
 const run = promisify(execFile);
 
 /** Why this machine cannot run libvirt hosts; undefined if it can. */
-export function libvirtLacks(release: Release = "12"): string | undefined {
+export function libvirtLacks(releases: Releases = USUAL_RELEASES): string | undefined {
   if (process.getuid?.() !== 0) return "root";
   if (spawnSync("unshare", ["--mount", "--net", "true"]).status !== 0) return "the right to mount";
-  return isUnpacked(release) ? undefined : "libvirt, which `npm run testnet -- libvirt` unpacks";
+  return eachOf(releases).every(isUnpacked)
+    ? undefined
+    : "libvirt, which `npm run testnet -- libvirt` unpacks";
 }
 
 /** `holder`: the process that has the host's namespaces. `namespace`: its guests, which outlive libvirt, are found by it. */
@@ -59,15 +61,18 @@ export class LibvirtHosts {
    */
   static async start(
     names: readonly string[],
-    release: Release = "12",
+    releases: Releases = USUAL_RELEASES,
     { locksDisks = false, networkOf, isModular = process.env.MODULAR === "1" }: HostOptions = {},
   ): Promise<LibvirtHosts> {
-    if (isModular && (release !== "12" || !existsSync(MODULAR_FILES)))
+    if (isModular && (releases !== "12" || !existsSync(MODULAR_FILES)))
       throw new Error("the modular daemons need Debian 12, and `npm run unpack modular`");
     const hosts = new LibvirtHosts(networkOf, isModular);
+    const inTurn = eachOf(releases);
     try {
       await Promise.all(
-        names.map((name, index) => hosts.#start(name, { number: index + 1, release, locksDisks })),
+        names.map((name, index) =>
+          hosts.#start(name, { number: index + 1, release: inTurn[index % inTurn.length]!, locksDisks }),
+        ),
       );
       return hosts;
     } catch (error) {

@@ -14,13 +14,13 @@ import { guestParts } from "../qemu/qemu-cluster.ts";
 import { breakAll, FAULT_NAMES, type FaultName, STEPS } from "./breaks.ts";
 import { cloudThereAndBack, startCloudGuests } from "./cloud-guests.ts";
 import { describeGuest } from "./guest-threads.ts";
-import { RELEASES, type Release, unpackLibvirt } from "./host-root.ts";
+import { RELEASE_CHOICES, type Releases, unpackLibvirt } from "./host-root.ts";
 import { afterLoss, byVirsh, byVotes, type Say, thereAndBack, whileOff } from "./journeys.ts";
 import { libvirtLacks } from "./libvirt-hosts.ts";
 import { LibvirtStage, NAMES } from "./stage.ts";
 
 type Options = {
-  debian: Release;
+  debian: Releases;
   hops: number;
   format: "raw" | "qcow2";
   cloud?: boolean;
@@ -36,7 +36,7 @@ type Options = {
 function parseOptions(): Options {
   return new Command("libvirt")
     .description("takes a VM of libvirt to another host and back, while it works")
-    .addOption(new Option("--debian <release>", "of the hosts").choices(Object.keys(RELEASES)).default("12"))
+    .addOption(new Option("--debian <release>", "of the hosts").choices(RELEASE_CHOICES).default("12"))
     .option("--hops <n>", "how often the running VM moves", integer({ min: 0, max: 10_000 }), 2)
     .addOption(
       new Option("--format <format>", "of its second disk").choices(["raw", "qcow2"]).default("qcow2"),

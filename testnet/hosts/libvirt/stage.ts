@@ -9,7 +9,7 @@ import { commandLine } from "../../harness/executable.ts";
 import { pause, until } from "../../harness/waiting.ts";
 import { GuestConsole, type GuestLine } from "../qemu/guest-console.ts";
 import { checkFileSystem } from "../qemu/guest-disk.ts";
-import type { Release } from "./host-root.ts";
+import type { Releases } from "./host-root.ts";
 import { furnish, type Installation, install } from "./install.ts";
 import { LibvirtHosts } from "./libvirt-hosts.ts";
 import { RunWatch } from "./run-watch.ts";
@@ -50,11 +50,11 @@ export class LibvirtStage {
 
   /** Resolves when libvirt has started the guest on the first host. Sojourn does not have it yet. */
   static async start(
-    release: Release,
+    releases: Releases,
     what: Installation,
     { hasLinks = false, hasWitness = false, startGuests = startInstalled } = {},
   ): Promise<LibvirtStage> {
-    const libvirt = await LibvirtHosts.start(NAMES, release);
+    const libvirt = await LibvirtHosts.start(NAMES, releases);
     const installing = async (): Promise<void> => {
       await Promise.all(NAMES.map((host) => furnish(libvirt, host)));
       await startGuests(libvirt, NAMES[0], what);
@@ -89,15 +89,27 @@ export class LibvirtStage {
   }
 
   async takeOver(): Promise<void> {
+    await this.setUp();
+    await this.sojourn(this.at, "create", "--from-libvirt", this.name);
+  }
+
+  /** Installs Sojourn's hook on both hosts. */
+  async setUp(): Promise<void> {
     for (const { name, dataDir } of this.hosts) {
       await this.libvirt.run(name, ...commandLine(["setup", "--libvirt", "--yes", "--data-dir", dataDir]));
       this.libvirt.reload(name);
     }
-    await this.sojourn(this.at, "create", "--from-libvirt", this.name);
   }
 
   /** Moves the running domain to the other host, and checks it there. */
   async hop(): Promise<HopReport & { pauseMs: number }> {
+    const report = await this.move();
+    await this.verify();
+    return report;
+  }
+
+  /** Moves the running domain to the other host, without asking its guest anything. */
+  async move(): Promise<HopReport & { pauseMs: number }> {
     const to = this.other;
     this.watch.begin(this.at.name);
     const report = await this.at.call("migrate", { domain: this.name, to: to.name });
@@ -105,7 +117,6 @@ export class LibvirtStage {
       throw new Error(`it does not run on ${to.name}`);
     const { pauseMs, twiceMs } = this.watch.look();
     if (twiceMs > 0) throw new Error(`the guest ran on both hosts for ${twiceMs} ms`);
-    await this.verify();
     return { ...report, pauseMs };
   }
 

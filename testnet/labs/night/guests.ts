@@ -1,14 +1,12 @@
-/** The VMs of a night: test guests, and libvirt VMs with the guest of `guest.S`. Both kinds write and check all the time. */
+/** The VMs of a night: test guests, and libvirt VMs with the guest of `ring-guest.S`. Both kinds write and check all the time. */
 
 import { randomBytes } from "node:crypto";
 import { writeFileSync } from "node:fs";
-import { open } from "node:fs/promises";
-import { join } from "node:path";
 import { commandLine } from "../../harness/executable.ts";
 import { guestFigures, guestIsFilled } from "../../harness/guest.ts";
 import { until } from "../../harness/waiting.ts";
 import { IMAGES } from "../../hosts/libvirt/install.ts";
-import { assembleSector } from "../../hosts/qemu/boot-sector.ts";
+import { errorsAfterRound, ringDisk } from "../../hosts/libvirt/ring-guest.ts";
 import type { Lab } from "./lab.ts";
 import type { Machine } from "./machine.ts";
 
@@ -26,9 +24,6 @@ const TEST_GUEST = {
   opsPerSecond: 10,
   memoryPagesPerSecond: 20,
 };
-/** As in `guest.S`. */
-const RING_BLOCKS = 64;
-const REPORT_OFFSET = 512;
 
 export async function startTestGuest(name: string, home: Machine): Promise<Vm> {
   // Different seeds keep a destination from finding one VM's blocks on the disk of another.
@@ -55,9 +50,7 @@ export async function startLibvirtGuest(
 ): Promise<Vm> {
   const libvirt = home.libvirt!;
   const path = `${IMAGES}/${name}.img`;
-  const disk = randomBytes(DISK_BYTES).fill(0, 0, (1 + RING_BLOCKS) << 12);
-  disk.set(await assembleSector(join(import.meta.dirname, "guest.S")));
-  writeFileSync(libvirt.path(home.name, path), disk);
+  writeFileSync(libvirt.path(home.name, path), await ringDisk(DISK_BYTES));
   writeFileSync(libvirt.path(home.name, `/var/tmp/${name}.xml`), definitionOf(name, path, bridge));
   await libvirt.virsh(home.name, `define /var/tmp/${name}.xml; start ${name}`);
   await libvirt.run(
@@ -66,16 +59,8 @@ export async function startLibvirtGuest(
   );
   const verify = async (on: Machine): Promise<void> => {
     const { vbdFiles = [] } = await on.host.call("show", { domain: name });
-    const file = await open(libvirt.path(on.name, vbdFiles[0]!.path));
-    const figure = async (index: number): Promise<number> =>
-      (await file.read(Buffer.alloc(4), 0, 4, REPORT_OFFSET + 4 * index)).buffer.readUInt32LE();
-    try {
-      const goal = (await figure(0)) + RING_BLOCKS;
-      await until(`${name} reads all that it wrote`, async () => (await figure(0)) > goal || undefined);
-      if ((await figure(1)) > 0) throw new Error(`${name} has found errors, or has restarted`);
-    } finally {
-      await file.close();
-    }
+    const errors = await errorsAfterRound(libvirt.path(on.name, vbdFiles[0]!.path));
+    if (errors > 0) throw new Error(`${name} has found errors, or has restarted`);
   };
   return { name, home, verify };
 }

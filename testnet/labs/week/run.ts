@@ -8,7 +8,7 @@ import { duration, integer } from "../../../node/cli/arguments.ts";
 import { formatDuration } from "../../../node/cli/format.ts";
 import { formatSize } from "../../../node/system/sizes.ts";
 import { buildPackage } from "../../harness/executable.ts";
-import { RELEASES, type Release, unpackLibvirt } from "../../hosts/libvirt/host-root.ts";
+import { RELEASE_CHOICES, type Releases, unpackLibvirt } from "../../hosts/libvirt/host-root.ts";
 import { libvirtLacks } from "../../hosts/libvirt/libvirt-hosts.ts";
 import { qemuPackages } from "../../hosts/qemu/packages.ts";
 import { FAULT_KINDS, type FaultKind } from "./fault.ts";
@@ -27,7 +27,7 @@ type Options = {
   steps: number;
   layers?: boolean;
   libvirt?: boolean;
-  debian: Release;
+  debian: Releases;
   jobs: number;
   for?: number;
   shrink: boolean;
@@ -60,9 +60,7 @@ const program = new Command("week")
     ).conflicts("layers"),
   )
   .addOption(
-    new Option("--debian <release>", "of the hosts with --libvirt")
-      .choices(Object.keys(RELEASES))
-      .default("12"),
+    new Option("--debian <release>", "of the hosts with --libvirt").choices(RELEASE_CHOICES).default("12"),
   )
   .option("--jobs <n>", "weeks at a time; a week mostly waits", integer({ min: 1 }), 4)
   .option("--for <duration>", "begin no week after this time", duration)
@@ -119,7 +117,7 @@ async function openSites(): Promise<Sites | LibvirtSites> {
   await unpackLibvirt(options.debian);
   const lack = libvirtLacks(options.debian);
   if (lack !== undefined) program.error(`--libvirt needs ${lack}`);
-  return new LibvirtSites({ executable, known, release: options.debian, say });
+  return new LibvirtSites({ executable, known, releases: options.debian, say });
 }
 
 /** Returns the lines of a list that `--replay` reads. */

@@ -43,6 +43,7 @@ import {
 import { selfTest } from "../../../../node/hypervisors/libvirt/self-test.ts";
 import { LibvirtSockets } from "../../../../node/hypervisors/libvirt/sockets.ts";
 import { QemuOutgoingMemory } from "../../../../node/hypervisors/qemu/outgoing-memory.ts";
+import { USUAL_RELEASES } from "../../../../testnet/hosts/libvirt/host-root.ts";
 import { LibvirtHosts, libvirtLacks } from "../../../../testnet/hosts/libvirt/libvirt-hosts.ts";
 import { type NbdVbds, serveVbds } from "../../test-guest/nbd-vbds.ts";
 
@@ -84,7 +85,7 @@ describe.skipIf(LACK !== undefined)(`a real libvirt${LACK ? ` (this machine lack
 
   beforeAll(async () => {
     folder = mkdtempSync(join(tmpdir(), "sojourn-real-"));
-    hosts = await LibvirtHosts.start([HOST], "12", { locksDisks: true });
+    hosts = await LibvirtHosts.start([HOST], USUAL_RELEASES, { locksDisks: true });
     symlinkSync(hosts.path(HOST, "/"), root);
     symlinkSync("/", hosts.path(HOST, root));
     writeFileSync(hosts.path(HOST, DISK), Buffer.alloc(1 << 20));

@@ -2,6 +2,7 @@
 
 import { rmSync } from "node:fs";
 import { isDeepStrictEqual } from "node:util";
+import { parseXml, textAt } from "../../../../node/hypervisors/libvirt/xml.ts";
 import { type Contents, differenceOf, isSame } from "../contents.ts";
 import { eventually, Fault } from "../fault.ts";
 import type { State } from "../history.ts";
@@ -27,6 +28,20 @@ export async function checkVm(operator: Operator): Promise<void> {
   if (filesOf(next) !== filesOf(model.disks)) await checkFiles(operator, "the VM's next boot", next);
   await guest.check();
   await checkSnapshots(operator);
+  await checkEdit(operator);
+}
+
+/** The last edit is in the definition, wherever the VM has moved since. */
+async function checkEdit(operator: Operator): Promise<void> {
+  const { edit, owner, uuid } = operator.model;
+  if (edit === undefined) return;
+  const xml = parseXml(await operator.site.libvirt(owner).xml(uuid, { isInactive: true }));
+  const title = textAt(xml, "title");
+  operator.expect(
+    title === `${edit}`,
+    "wrong-contents",
+    `on ${owner}, the VM's title is "${title}", not "${edit}"`,
+  );
 }
 
 /** The file below an external snapshot's overlay stays as it was. */

@@ -53,6 +53,8 @@ export class Model {
   job: Job | undefined;
   /** The first disk at libvirt's checkpoint; undefined if no incremental backup can start from there. */
   checkpoint: { name: string; stamps: Uint32Array } | undefined;
+  /** The number in the last edit of the VM's definition; undefined if a restore or an adoption may have undone it. */
+  edit: number | undefined;
   #lastNumber = 0;
 
   get contents(): Contents {

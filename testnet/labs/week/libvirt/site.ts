@@ -21,7 +21,7 @@ import { environmentOf } from "../../../harness/executable.ts";
 import { isRunning, killQuietly, mountNamespaceOf } from "../../../harness/processes.ts";
 import { type Output, Terminal } from "../../../harness/terminal.ts";
 import { until } from "../../../harness/waiting.ts";
-import type { Release } from "../../../hosts/libvirt/host-root.ts";
+import type { Releases } from "../../../hosts/libvirt/host-root.ts";
 import { IMAGES } from "../../../hosts/libvirt/install.ts";
 import { LibvirtHosts } from "../../../hosts/libvirt/libvirt-hosts.ts";
 import { COMMAND_LIMIT, Fault } from "../fault.ts";
@@ -46,7 +46,7 @@ const IMAGES_ON_EXT4 =
   'mkfs.ext4 -q -b 4096 -m 0 "$0/disk" 500M; mount -o loop,discard "$0/disk" "$0"; rmdir "$0/lost+found"; chmod 711 "$0"';
 
 /** `executable` is the `bin.js` of a bundle within this checkout. */
-export type Programs = { executable: string; release: Release };
+export type Programs = { executable: string; releases: Releases };
 
 export class Site {
   /** Paths in commands are relative to this folder. */
@@ -74,8 +74,8 @@ export class Site {
       });
   }
 
-  static async start({ executable, release }: Programs): Promise<Site> {
-    const hosts = await LibvirtHosts.start(HOSTS, release);
+  static async start({ executable, releases }: Programs): Promise<Site> {
+    const hosts = await LibvirtHosts.start(HOSTS, releases);
     const cluster = await Cluster.start({
       names: HOSTS,
       within: MEMORY,

@@ -35,6 +35,7 @@ export async function goneBack(operator: Operator, host: string): Promise<Conten
   if (host !== model.owner) model.movedTo(host);
   model.ended();
   model.checkpoint = undefined;
+  model.edit = undefined;
   model.isRunning = site.hostsWithGuest().includes(host);
   model.uuid = await site.hosts.virsh(host, "domuuid", NAME);
   const { id, generation, protection = [] } = await operator.show(host);

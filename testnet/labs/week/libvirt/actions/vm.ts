@@ -1,4 +1,4 @@
-/** The VM is installed, started, powered off, moved and replicated. */
+/** The VM is installed, edited, started, powered off, moved and replicated. */
 
 import { writeFileSync } from "node:fs";
 import type { Output } from "../../../../harness/terminal.ts";
@@ -7,15 +7,16 @@ import { command, lineOf, OWNER, optionOf, type Step, step, verbOf } from "../..
 import { untilPoint } from "../checks.ts";
 import { type Image, makeImage, newImage, newStamps } from "../images.ts";
 import { NAME, ROOT_DISK } from "../model.ts";
-import { type Action, type Operator, SAVING } from "../operator.ts";
+import { type Action, ANY_MOMENT, type Operator, SAVING } from "../operator.ts";
 
 /** A guest without an operating system does not give a virtio disk back, so further disks are attached by SCSI. */
-function domainXml(uuid: string, { path, format }: Image, isUncached: boolean): string {
+function domainXml(uuid: string, { path, format }: Image, traits: readonly string[]): string {
+  const isUncached = traits.includes("uncached");
   return `<domain type='qemu'>
   <name>${NAME}</name>
   <uuid>${uuid}</uuid>
   <memory unit='MiB'>16</memory>
-  <os><type arch='x86_64' machine='pc'>hvm</type></os>
+  <os><type arch='x86_64' machine='${traits.includes("q35") ? "q35" : "pc"}'>hvm</type></os>
   <features><acpi/></features>
   <devices>
     <disk type='file' device='disk'>
@@ -34,15 +35,17 @@ const STATES = ["running", "running", "off"].flatMap((state) => [state, `${state
 
 /**
  * The first step of a week. An `overlay` is a qcow2 image on a base image. The VM is registered `running` or `off`.
- * With `uncached`, its first disk bypasses the host's page cache.
+ * With `uncached`, its first disk bypasses the host's page cache. `q35` is the newer machine type.
  */
 const install: Action = {
   verb: "install",
   weight: ({ id }) => (id === undefined ? 1000 : 0),
-  draw: (_, dice) =>
-    step(OWNER, `install ${dice.pick(["raw", "raw", "qcow2", "qcow2", "overlay"])} ${dice.pick(STATES)}`),
+  draw(_, dice) {
+    const kind = dice.pick(["raw", "raw", "qcow2", "qcow2", "overlay"]);
+    return step(OWNER, `install ${kind} ${dice.pick(STATES)} ${dice.pick(["", "q35"])}`);
+  },
   isPossible: ({ id }) => id === undefined,
-  async run(operator, { host, words: [, kind, state, cache] }) {
+  async run(operator, { host, words: [, kind, state, ...traits] }) {
     const { site, model } = operator;
     const stamps = newStamps(model);
     const base = await makeImage(operator, kind === "raw" ? "raw" : "qcow2", stamps);
@@ -61,12 +64,28 @@ const install: Action = {
         image.path,
       );
     model.changed(ROOT_DISK, stamps, 0);
-    writeFileSync(site.path("vm.xml"), domainXml(model.uuid, image, cache === "uncached"));
+    writeFileSync(site.path("vm.xml"), domainXml(model.uuid, image, traits));
     await operator.type(step(host, "virsh define vm.xml"), { mustWork: true });
     model.isRunning = state !== "off";
     if (model.isRunning) await operator.virsh("start", [], { mustWork: true });
     const output = await operator.type(command(host, `create --from-libvirt ${NAME}`), { mustWork: true });
     model.id = (await operator.show(host)).id;
+    return output;
+  },
+};
+
+/** Gives the VM's next boot a new title. */
+const edit: Action = {
+  verb: "virsh desc",
+  weight: () => 6,
+  draw: () => step(OWNER, `virsh desc ${NAME} --config --title`),
+  isPossible: (model) => model.hasOwner,
+  moments: [...ANY_MOMENT, "migration", "migration"],
+  async run(operator, { words }) {
+    const { model } = operator;
+    const number = model.nextNumber();
+    const output = await operator.virsh("desc", [...words.slice(3), `${number}`]);
+    if (output.code === 0) model.edit = number;
     return output;
   },
 };
@@ -188,6 +207,7 @@ const wait: Action = {
 
 export const VM_ACTIONS: readonly Action[] = [
   install,
+  edit,
   ...["virsh", "sojourn"].flatMap((program) => [start(program), destroy(program)]),
   reboot,
   migrate,
