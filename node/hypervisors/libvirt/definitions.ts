@@ -21,6 +21,7 @@ import type { Libvirt } from "./libvirt.ts";
 import { isRefusal, unlessRefused } from "./libvirt-error.ts";
 import { refuseOtherDefinition } from "./namesakes.ts";
 import { forVersion } from "./older-libvirt.ts";
+import { withOwnMedia } from "./own-media.ts";
 import { refreshPools } from "./pools.ts";
 import { giveSnapshots } from "./snapshots.ts";
 import { withoutVolumes, withVolumes } from "./volumes.ts";
@@ -105,7 +106,8 @@ export class Definitions {
     const config = parseLibvirtConfig(spec.config);
     const { here, nvram, own } = await this.#placeOf(spec);
     const adapted = here(config[machine]);
-    const placed = machine === "definition" && own !== undefined ? withOwnParts(adapted, own) : adapted;
+    const isAtHome = machine === "definition" && own !== undefined;
+    const placed = isAtHome ? await withOwnMedia(withOwnParts(adapted, own), own, this.#root) : adapted;
     // A guest that is being received opens its disks by their paths, so that it does not depend on a pool.
     const xml = machine === "xml" ? withoutVolumes(placed) : await withVolumes(this.#libvirt, placed, own);
     await this.#states.write(config.uuid, config.state, nvram);

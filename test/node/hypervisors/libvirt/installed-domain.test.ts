@@ -390,6 +390,32 @@ describe("a domain beside virsh", () => {
     expect(await definitionsOf(here).settle(vm, "definition")).toContain("<label>+0:+0</label>");
   });
 
+  it.each([
+    ["an image that is no CD", (xml: string) => xml, () => iso],
+    [
+      "the host's drive",
+      (xml: string) =>
+        xml
+          .replace("type='file' device='cdrom'", "type='block' device='cdrom'")
+          .replace(`file='${iso}'`, "dev='/dev/sr0'"),
+      () => "/dev/sr0",
+    ],
+  ])("has %s in its drive again after a restore", async (_, change, source) => {
+    const config = JSON.stringify(JSON.parse(await survey()), (key, value) =>
+      key === "definition" ? value.replace(`<source file='${iso}'/>`, "") : value,
+    );
+    const vm = { ...spec, config };
+    const restored = async () => {
+      await definitionsOf(here).keepHostSettings(vm);
+      return definitionsOf(here).settle(vm, "definition");
+    };
+    // The backup's drive is empty, and a CD would have been in the backup.
+    expect(await restored()).not.toContain(iso);
+    here.put(iso, "a seed with FAT");
+    here.change("dumpxml--inactive", change);
+    expect(await restored()).toContain(source());
+  });
+
   it("gets its CD's own path again when it comes home", async () => {
     const home = JSON.parse(await survey());
     const layer = { sha256: "a".repeat(64), sizeBytes: 64 << 10, format: "raw" } as const;
