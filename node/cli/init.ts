@@ -58,6 +58,7 @@ export async function prepareHost(options: HostOptions) {
   const { parseConfig } = await import("../config/config.ts");
   const { loadConfig, readConfigFile } = await import("../config/config-file.ts");
   const { configText } = await import("../config/config-text.ts");
+  const { newPath } = await import("../config/typed-paths.ts");
   const { loadIdentity, loadOrCreateIdentity } = await import("../transport/identity.ts");
   const { examineClosedPorts } = await import("./doctor/closed-ports.ts");
   const { MISSING_MOUNT_REMEDY, missingMountOf } = await import("./setup/data-mount.ts");
@@ -65,6 +66,7 @@ export async function prepareHost(options: HostOptions) {
   // A key below the empty mount point would hide that the host's real folder is missing.
   const mount = missingMountOf(dataDir, "/");
   if (mount !== undefined) throw new UsageError(`${mount} is not mounted: ${MISSING_MOUNT_REMEDY}`);
+  await newPath(dataDir);
   const file = configFile(dataDir);
   const key = keyFile(dataDir);
 

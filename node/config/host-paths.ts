@@ -63,6 +63,8 @@ export type HostPaths = {
   acceptedSettings(domain: string): string;
   /** The hosts whose copies may be newer than disks that another program has written to. */
   newerCopies(domain: string): string;
+  /** The recovery points that this host keeps for a week without proof that their VM lacks their writes. */
+  keptInDoubt: string;
   /** The file that records which hosts the operator chose for the VM's replicas. */
   replicaChoices(domain: string): string;
   /** The file with the blocks that the VM's replicas lacked when it came to this host. */
@@ -108,6 +110,7 @@ export function hostPaths(dataDir: string): HostPaths {
     keptMemory: (domain) => join(domainFolder(domain), "memory.encrypted"),
     plainKeptMemory: (domain) => join(domainFolder(domain), "memory.kept"),
     newerCopies: (domain) => join(domainFolder(domain), "newer-copies.json"),
+    keptInDoubt: join(dataDir, "kept-in-doubt.json"),
     acceptedSettings: (domain) => join(domainFolder(domain), "accepted-settings.json"),
     replicaChoices: (domain) => join(domainFolder(domain), "replica-choices.json"),
     lacks: (domain) => join(domainFolder(domain), "replicas-lack.json"),

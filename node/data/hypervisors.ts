@@ -40,7 +40,7 @@ import { guardedHolding } from "./attachment/qmp/guarded-holding.ts";
 import { libvirtHolding } from "./attachment/qmp/libvirt-holder.ts";
 import { QmpAttachment } from "./attachment/qmp/qmp-attachment.ts";
 import type { HostVbdsDeps } from "./domains/disks/host-vbds.ts";
-import { areUnwrittenAtStart } from "./domains/disks/vbd-identity.ts";
+import { areUnwrittenAtStart, wereChangedBeforeStart } from "./domains/disks/vbd-identity.ts";
 
 type Attach = HostVbdsDeps["attach"];
 
@@ -187,7 +187,11 @@ function libvirtEntry(deps: HypervisorsDeps): HypervisorEntry {
         ...windowOptions(domain.id, deps),
         socketFolder: paths.runDir,
         qmpPath: uuid,
-        areUnwritten: async () => areUnwrittenAtStart(vbds, await ctimesBeforeStart(host.socketFolder, uuid)),
+        areUnwritten: async () => {
+          const ctimes = await ctimesBeforeStart(host.socketFolder, uuid);
+          if (wereChangedBeforeStart(vbds, ctimes)) await options.onForeignWrite?.();
+          return areUnwrittenAtStart(vbds, ctimes);
+        },
         connections: { acquire: (path) => acquireHere(qmp, path, { arriving, guest: options.guest }) },
         holding: guardedHolding(
           options.guest,

@@ -54,7 +54,7 @@ export type ControlSide = {
   doubtOfArrival(domain: string, source: { owner: string; generation: number }): Promise<string | undefined>;
   isInMaintenance(): Promise<boolean>;
   /** Whether `owner`'s VM was adopted from a state older than this recovery point, and so lacks its writes. */
-  isPointLost(domain: string, asked: { owner: string; point: Point }): Promise<boolean>;
+  isPointLost(domain: string, asked: { owner: string; point: Point }): Promise<boolean | "unknown">;
   /**
    * Waits until the destination has a lease (permission to run) for a VM with automatic failover. Call this before the
    * VM is frozen. Rejects unless the destination now runs the VM only with a lease.

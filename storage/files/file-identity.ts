@@ -348,3 +348,8 @@ async function commandOf(pid: number): Promise<string> {
   // The process may have ended. Its name is only for a message.
   return (await readFile(`/proc/${pid}/comm`, "utf8").catch(() => "?")).trim();
 }
+
+/** Whether a file has kept its modification time. Some archives and file systems keep only whole seconds. */
+export function isSameTime(beforeNs: bigint, nowNs: bigint): boolean {
+  return nowNs === beforeNs || nowNs === beforeNs - (beforeNs % 1_000_000_000n);
+}

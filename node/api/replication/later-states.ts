@@ -3,15 +3,20 @@
 import { toType } from "../../../protocol/command-text.ts";
 import { nameOfState } from "../../../protocol/points/kept.ts";
 import { presentPoint } from "../../../storage/metadata/point-repository.ts";
+import { hostPaths } from "../../config/host-paths.ts";
+import { KeptInDoubt } from "../../config/kept-in-doubt.ts";
 import type { Want } from "../../contract/api.ts";
 import type { ApiDeps } from "../deps.ts";
 
-export type LaterState = { name: string; point: string; atMs: number; untilMs: number };
+/** `isCertain`: the VM is known to lack the state's writes. */
+export type LaterState = { name: string; point: string; atMs: number; untilMs: number; isCertain: boolean };
 
 export async function laterStates({
   metadata,
   self,
-}: Pick<ApiDeps, "metadata" | "self">): Promise<LaterState[]> {
+  dataDir,
+}: Pick<ApiDeps, "metadata" | "self" | "dataDir">): Promise<LaterState[]> {
+  const inDoubt = new KeptInDoubt(hostPaths(dataDir));
   const found: LaterState[] = [];
   for (const { domain, older } of await metadata.keptPoints.list()) {
     for (const state of older) {
@@ -20,7 +25,13 @@ export async function laterStates({
       const record = await metadata.domains.get(domain);
       // Skip the recovery point if a migration to this host, or an adoption, has overwritten the copy since.
       if (record === undefined || (await presentPoint(metadata, { domain, self })) === undefined) continue;
-      found.push({ name: record.name, point: nameOfState(state), atMs, untilMs });
+      found.push({
+        name: record.name,
+        point: nameOfState(state),
+        atMs,
+        untilMs,
+        isCertain: !inDoubt.has(domain, atMs),
+      });
     }
   }
   return found;
@@ -34,12 +45,18 @@ export function newerCopies({
   later?: readonly LaterState[];
 }): Want[] {
   const timeOf = (ms: number): string => `${new Date(ms).toISOString().slice(0, 16).replace("T", " ")} UTC`;
-  return later.map(({ name, point, atMs, untilMs }) => ({
+  return later.map(({ name, point, atMs, untilMs, isCertain }) => ({
     code: "COPY_NEWER",
-    isUrgent: true,
+    isUrgent: isCertain,
     domain: name,
     host,
-    says: `The host of ${name} has gone back to an earlier state, or another program has written to its disks; ${host} keeps the state of ${timeOf(atMs)} until ${timeOf(untilMs)}`,
+    says: `${causeOf(name, { isCertain })}; ${host} keeps the state of ${timeOf(atMs)} until ${timeOf(untilMs)}`,
     remedy: `${toType`sojourn backup ${name} --point ${point} --to FOLDER`} on ${host} saves its disks; ${toType`sojourn purge ${name}`} there deletes it, with the VM's other left-over files`,
   }));
+}
+
+function causeOf(name: string, { isCertain }: { isCertain: boolean }): string {
+  return isCertain
+    ? `The host of ${name} has gone back to an earlier state`
+    : `Another program has written to the disks of ${name}, or its host has not confirmed that it has all writes`;
 }

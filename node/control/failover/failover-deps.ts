@@ -29,7 +29,7 @@ export type FailoverDeps = PointsDeps &
     data(): Pick<DataSide, "domains" | "migrations" | "recovery" | "replication">;
     leases(): LeaseSide;
     bypass: LeaseBypass;
-    stale: Pick<StaleReplicas, "whyStale">;
+    stale: Pick<StaleReplicas, "noteOwner" | "whyStale">;
     nameOf(host: string): string;
     /** Asks another host for the generation of its complete copy of the VM; undefined if it has none. */
     replicaOn(host: string, domain: string, signal: AbortSignal): Promise<number | undefined>;

@@ -224,6 +224,7 @@ export class FailoverDomain {
     if (state.record !== undefined && state.record !== before.record) {
       await metadata.guards.put({ domain: this.id, ...state.record });
       const { claim, promised, isBlank } = state.record;
+      if (claim.owner !== before.record?.claim.owner) await this.#deps.stale.noteOwner(claim.owner);
       const { term, generation, owner, heir, wish } = claim;
       log.info("the failover of a VM has changed", {
         domain: this.id,

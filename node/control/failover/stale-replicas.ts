@@ -45,6 +45,11 @@ export class StaleReplicas {
     return "has got no recovery point since a host was too old for replication";
   }
 
+  /** Call this when a VM's claim has been stored. Its owner may be too old, and may hand the VM on before it is updated. */
+  async noteOwner(owner: string): Promise<void> {
+    if (this.#deps.versions.knownGap(owner) !== undefined) await this.#mark(owner);
+  }
+
   /** Notes the states of the replicas between this host and `other`, and drops the notes on replicas that have changed. */
   async #mark(other: string): Promise<void> {
     const { self, metadata, log } = this.#deps;

@@ -242,8 +242,12 @@ export class Recovery {
   }
 
   /** Whether `owner`'s ownership history has an adoption from a state older than `point`. False without a history. */
-  async isPointLost(domain: string, { owner, point }: { owner: string; point: Point }): Promise<boolean> {
-    const { chain = [] } = (await this.#deps.custody.shownBy(owner, domain)) ?? {};
+  async isPointLost(
+    domain: string,
+    { owner, point }: { owner: string; point: Point },
+  ): Promise<boolean | "unknown"> {
+    const { chain } = (await this.#deps.custody.shownBy(owner, domain)) ?? {};
+    if (chain === undefined) return "unknown";
     return isLostIn(
       chain.map(({ certificate }) => certificate),
       point,

@@ -17,7 +17,7 @@ import type { Reach } from "./check-runs.ts";
 import { CheckedStore, type Disk, SearchedStore } from "./checked-store.ts";
 import { type Damage, type Doubts, damageDoubt } from "./doubts.ts";
 import { type KeepingDeps, keepBlocks } from "./kept-blocks.ts";
-import { DOUBTS_MAX } from "./requests.ts";
+import { DOUBTS_MAX, type Doubt } from "./requests.ts";
 
 type Deps = KeepingDeps &
   DataDeps<"log"> & {
@@ -33,6 +33,8 @@ export class CheckedReads implements ReadGuard {
   readonly #sums = new Map<VbdIndex, SumFile>();
   readonly #opening = new Map<VbdIndex, Promise<void>>();
   readonly #unmended = new Map<VbdIndex, Map<BlockIndex, number>>();
+  /** The doubts from after a handover. */
+  readonly #late: Doubt[] = [];
   #isClosed = false;
 
   constructor(deps: Deps, reading: LiveReading, reach: Reach) {
@@ -71,15 +73,17 @@ export class CheckedReads implements ReadGuard {
 
   async close(): Promise<void> {
     this.#isClosed = true;
+    // Only now: the VM's host would end the doubt about a block that it does not have yet.
+    void this.#reach.raise(this.#late.splice(0));
     await Promise.allSettled(this.#opening.values());
     await Promise.allSettled([...this.#sums.values().map((sums) => sums.close()), this.#reach.links.close()]);
   }
 
   #open(vbd: VbdIndex): Completion {
     if (this.#sums.has(vbd)) return;
-    const { id, vbds } = this.#reading.domain;
+    const { id, vbds, generation } = this.#reading.domain;
     const open = async (): Promise<void> =>
-      void this.#sums.set(vbd, await this.#deps.domains.vbds.sums.read(id, vbds[vbd]!.name));
+      void this.#sums.set(vbd, await this.#deps.domains.vbds.sums.read(id, vbds[vbd]!.name, { generation }));
     if (!this.#opening.has(vbd)) this.#opening.set(vbd, open());
     return this.#opening.get(vbd);
   }
@@ -88,13 +92,21 @@ export class CheckedReads implements ReadGuard {
     const { doubts, domains, sharing, log } = this.#deps;
     const { domain: record, host, refuseChanged } = this.#reading;
     const [domain, disk] = [record.id, record.vbds[vbd]!.name];
-    await refuseChanged?.();
+    const isLate = (): boolean => this.#reading.isHandedOver?.() === true;
+    if (!isLate()) await refuseChanged?.();
     log.error("a live disk differs from its checksums", { domain, disk, blocks: damage.length });
     const wanted = new Map(damage.map(({ block, sum }) => [block, sum]));
-    const sound = await this.#reach.fetch({ disk, wanted });
+    const sound = await this.#reach.fetch({ disk, wanted }).catch((error: unknown) => {
+      if (!isLate()) throw error;
+      return new Map<BlockIndex, Uint8Array>();
+    });
     const raised = damage.map(({ block, sum, liveSum }) =>
       damageDoubt({ disk, block, liveSum, otherSum: sum }),
     );
+    if (isLate()) {
+      this.#late.push(...raised.slice(0, DOUBTS_MAX - this.#late.length));
+      return sound;
+    }
     // Each new doubt has all the VM's doubts read again, so do not offer any to a full list.
     if (doubts.of(domain).length < DOUBTS_MAX) await this.#reach.raise(raised);
     const hasRoom = doubts.hasRoom(domain, raised);

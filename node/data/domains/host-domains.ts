@@ -412,6 +412,7 @@ export class HostDomains {
     this.refuseHalfRestored(known);
     refuseHalfImported(this.hypervisor(known.hypervisor), known);
     await this.vbds.refuseIncomplete(known);
+    await this.vbds.examineEnded(known);
     const followed = await this.disks.follow(known, {});
     if (!acceptsDevices) await this.#refuseOtherDevices(followed);
     const fitting = await fitToGuest(this, this.#deps, followed, { acceptsDevices });
@@ -670,6 +671,7 @@ export class HostDomains {
     const left = this.vbds.attachment(record.id);
     if (left === undefined || (await this.vbds.postCopyOf(record)) !== undefined) return;
     if (!hasEnded(await this.hypervisor(record.hypervisor).status(record.id))) return;
+    await this.vbds.examineEnded(record);
     const isKnown = await this.beginLastWindow(record.id);
     if (isKnown) await left.distrustChanged();
     await this.#closeEnded(record, { isKnown });

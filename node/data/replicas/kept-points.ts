@@ -28,6 +28,7 @@ import type { HeldState, KeptPointsRecord, OlderState } from "../../../storage/m
 import { presentPoint } from "../../../storage/metadata/point-repository.ts";
 import type { DomainRecord, PointRecord, VbdRecord } from "../../../storage/metadata/records.ts";
 import type { SumFile } from "../../../storage/sums/sum-file.ts";
+import { KeptInDoubt } from "../../config/kept-in-doubt.ts";
 import { NodeError } from "../../errors/errors.ts";
 import type { ControlSide } from "../../ipc/control-side.ts";
 import { type CopyFile, openSummed } from "../attachment/copy-attachment.ts";
@@ -53,6 +54,7 @@ type KeptPointsDeps = CopyStateDeps & { hostName: string; control: Pick<ControlS
 export class KeptPoints {
   readonly logs: OpenUndoLogs;
   readonly #deps: KeptPointsDeps;
+  readonly #inDoubt: KeptInDoubt;
   readonly #pins = new Map<string, Pin[]>();
   readonly #ofChecks = new WeakSet<Pin>();
   /** The names of undo logs that are in use, although no record has them yet. */
@@ -60,6 +62,7 @@ export class KeptPoints {
 
   constructor(deps: KeptPointsDeps) {
     this.#deps = deps;
+    this.#inDoubt = new KeptInDoubt(deps.paths);
     this.logs = deps.domains.vbds.undoLogs;
   }
 
@@ -140,8 +143,8 @@ export class KeptPoints {
   }
 
   /**
-   * Keeps the newest state for a week if the VM was adopted from an older state since. Call this before `owner`, which
-   * has proved that it has the VM, writes to the replica.
+   * Keeps the newest state for a week if the VM was adopted from an older state since, or if `owner` does not say. Call
+   * this before `owner`, which has proved that it has the VM, or its export file writes to the replica.
    */
   async keepIfLost(
     domain: string,
@@ -152,23 +155,33 @@ export class KeptPoints {
     // The end of a generation comes after all its points. The next generation began with it, so that has not lost it.
     const { point = { generation: newest.generation, number: 0, atMs: Number.MAX_SAFE_INTEGER } } = newest;
     if (point.generation + (newest.point ? 0 : 1) >= generation) return;
-    if (await this.#deps.control.isPointLost(domain, { owner, point }))
-      await this.#keepNewest(domain, (state) => isSameState(state, newest));
+    const isLost = await this.#deps.control.isPointLost(domain, { owner, point });
+    if (isLost === false) return;
+    await this.#keepNewest(domain, (state) => isSameState(state, newest), { isCertain: isLost === true });
   }
 
   /** Keeps the newest state for a week if it is from before another program's write to the VM's own disks. */
   keepUpTo(domain: string, last: Pick<Point, "generation" | "number">): Promise<void> {
-    return this.#keepNewest(domain, (state) => isUpTo(state, last));
+    return this.#keepNewest(domain, (state) => isUpTo(state, last), { isCertain: false });
   }
 
-  #keepNewest(domain: string, isMeant: (state: HeldState) => boolean): Promise<void> {
+  #keepNewest(
+    domain: string,
+    isMeant: (state: HeldState) => boolean,
+    { isCertain }: { isCertain: boolean },
+  ): Promise<void> {
+    const { clock, log } = this.#deps;
     return this.#change(domain, async () => {
       const held = await heldStates(this.#deps, domain);
       if (held === undefined || held.newest.ownEndUntilMs !== undefined || !isMeant(held.newest))
         return undefined;
       const facts = { domain, point: nameOfState(held.newest) };
-      this.#deps.log.warn("this host's copy may be newer than its VM, and is kept for a week", facts);
+      log.warn("this host's copy may be newer than its VM, and is kept for a week", facts);
       const keptPoints = { ...held, newest: this.#asLater(held.newest) };
+      const { atMs, ownEndUntilMs: untilMs = 0 } = keptPoints.newest;
+      // Ignore the error: `status` is then urgent without need.
+      if (!isCertain)
+        await this.#inDoubt.add({ domain, atMs, untilMs }, clock.wallMs()).catch(() => undefined);
       const { known, label, point } = await ownCopy(this.#deps, domain);
       if (point !== undefined) return { keptPoints };
       // A copy that a migration has left has only its label, and kept states count only with a point record.

@@ -66,10 +66,14 @@ export class NewerCopies {
 
   /** Like `tell`, before a migration to `host`. Tells the other hosts too, because the note stays on this host. */
   beforeMigration(record: DomainRecord, host: string): Promise<void> {
-    const others = this.#read(record.id).hosts.filter((each) => each !== host);
-    // Ignore the errors: a host that is down must not keep the VM from moving.
-    for (const other of others) void this.tell(record, other).catch(() => undefined);
+    void this.tellAll(record, { except: host });
     return this.tell(record, host);
+  }
+
+  /** Like `tell`, for all hosts that answer: one that is down must not hold the VM up. Never rejects. */
+  async tellAll(record: DomainRecord, { except }: { except?: string } = {}): Promise<void> {
+    const hosts = this.#read(record.id).hosts.filter((each) => each !== except);
+    await Promise.allSettled(hosts.map((host) => this.tell(record, host)));
   }
 
   #read(id: string): Untold {

@@ -320,6 +320,8 @@ export class Replication {
     const told = { domain: record.id, generation: record.generation, schedules, isExported };
     for (const { host, point } of schedules)
       if (point !== undefined) void tellSchedules(this.#deps, host, told);
+    // Any host may import the file.
+    void this.newerCopies.tellAll(record);
   }
 
   async changesOfMove(record: DomainRecord, to: string): Promise<ScheduleChange[]> {

@@ -12,6 +12,8 @@ export type LiveReading = {
   host?: string | undefined;
   /** Returns the blocks that the present generation has written so far; undefined if they are not known. */
   written(vbd: VbdIndex): BlockBitmap | undefined;
+  /** True once a migration has handed the VM over. Its guest needs the blocks then, whatever they hold. */
+  isHandedOver?(): boolean;
   /** Rejects if `written` is no longer complete, because another guest or program has the disks. */
   refuseChanged?: (() => Promise<void>) | undefined;
 };

@@ -70,6 +70,7 @@ test.each([
   ["nbd-serve nas:web.img --unix socket", "looks like an address"],
   ["operator-key nas:key.pem", "looks like an address"],
   ["init --data-dir nas:/sojourn", "looks like an address"],
+  ["init --data-dir unmounted/sojourn", "there is no folder"],
 ])("`%s` is refused, and makes no file", async (line, reason) => {
   const failures: unknown[] = [];
   await using daemon = await startTestDaemon({

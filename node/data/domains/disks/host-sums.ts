@@ -57,10 +57,15 @@ export class HostSums {
     this.#logs = logs;
   }
 
-  /** Returns a disk's sums for reading. They stay right for the blocks that are not written. The caller closes them. */
-  async read(domain: string, disk: string): Promise<SumFile> {
+  /**
+   * Returns a disk's sums for reading. They stay right for the blocks that are not written. The caller closes them. `live`
+   * asks for those of that generation's live disk, also if the VM has been handed over since.
+   */
+  async read(domain: string, disk: string, live?: { generation: number }): Promise<SumFile> {
     await this.#patience(domain);
-    const found = (await this.#find(domain)).find(({ vbd }) => vbd.name === disk);
+    const found = (await this.#find(domain, live && { kind: "live", ...live })).find(
+      ({ vbd }) => vbd.name === disk,
+    );
     if (found === undefined) throw new Error(`no record of disk ${disk}`);
     return this.#open(found, { readOnly: true });
   }

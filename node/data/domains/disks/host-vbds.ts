@@ -24,7 +24,13 @@ import type { ExportRegistry } from "../../../../storage/nbd/export-registry.ts"
 import { makeDomainFolder } from "../../../config/host-paths.ts";
 import { NodeError } from "../../../errors/errors.ts";
 import type { LowerFile } from "../../../hypervisors/backing-chain.ts";
-import { type DomainSpec, type Hypervisor, hasEnded, isOff } from "../../../hypervisors/hypervisor.ts";
+import {
+  type DomainSpec,
+  type DomainStatus,
+  type Hypervisor,
+  hasEnded,
+  isOff,
+} from "../../../hypervisors/hypervisor.ts";
 import { allowWritesAt } from "../../../hypervisors/read-only-volumes.ts";
 import type { Attachment } from "../../attachment/attachment.ts";
 import type { CopyFile } from "../../attachment/copy-attachment.ts";
@@ -36,6 +42,7 @@ import {
 } from "../../attachment/nbd-attachment.ts";
 import type { DataDeps } from "../../deps.ts";
 import { type Closed, ClosedWrites, disksOf } from "./closed-writes.ts";
+import { CrashNotes } from "./crash-notes.ts";
 import { Gate } from "./gate/gate.ts";
 import { generationContexts } from "./generation-contexts.ts";
 import {
@@ -72,6 +79,7 @@ export class HostVbds {
   readonly #refusals = new Map<string, NodeError>();
   /** By VM: why its disks were abandoned, until they are opened again. */
   readonly #abandoned = new Map<string, string>();
+  readonly #crashes = new CrashNotes();
   readonly closedWrites = new ClosedWrites();
   readonly bootId = currentBootId();
   readonly undoLogs = new OpenUndoLogs();
@@ -137,6 +145,7 @@ export class HostVbds {
     this.#attachments.set(record.id, attachment);
     void this.gate.use(known.map((vbd) => ({ ...vbd, link: this.usedPathOf(vbd) })));
     this.#abandoned.delete(record.id);
+    this.#crashes.forget(record.id);
     this.#logExported(record);
     // The attachment relies on QEMU for the writes that it has missed. So check that QEMU has not ended meanwhile.
     const isLeftToGuest = hypervisor.manager !== undefined && doubts?.length === 0 && record.vbds.length > 0;
@@ -195,6 +204,23 @@ export class HostVbds {
     }
   }
 
+  /** Call this when a guest is found to have ended by itself. */
+  async noteEnd(record: DomainRecord, { holdsDisks }: DomainStatus): Promise<void> {
+    // QEMU may still write to an image when it closes it, and so may a migration.
+    if (holdsDisks || (await this.postCopyOf(record)) !== undefined) return;
+    const { id } = record;
+    const vbds = await this.#deps.metadata.vbds.list(id);
+    await this.#crashes.note(
+      id,
+      vbds.filter(({ identity }) => identity === undefined),
+    );
+  }
+
+  /** Reports another program's write since `noteEnd`. Call this before this host or the next guest writes to the disks. */
+  async examineEnded(record: DomainRecord): Promise<void> {
+    if (await this.#crashes.take(record.id, await this.vbdsOf(record))) await this.onForeignWrite(record);
+  }
+
   /**
    * Per disk: why another process may have changed it since it was closed. Empty if the guest still has the disks open.
    */
@@ -214,6 +240,7 @@ export class HostVbds {
     if (doubts.every((doubt) => doubt === undefined)) return doubts;
     const { state } = await hypervisor.status(record.id);
     if (!isOff(state)) return [];
+    await this.examineEnded(record);
     this.#deps.log.warn("a VM's disks may have been changed while they were closed", {
       domain: record.id,
       doubts,
@@ -329,6 +356,7 @@ export class HostVbds {
       clock: this.#deps.clock,
       ...options,
       since,
+      onForeignWrite: () => this.onForeignWrite(record),
       contexts: (vbd, written) => late.contexts?.(vbd, written) ?? [],
       onFullDisk: ({ name, path }, isFull) => {
         const about = { domain: record.id, vbd: name, path };

@@ -10,6 +10,7 @@ import {
   compareIdentity,
   type FileIdentity,
   fingerprint,
+  isSameTime,
   isUncountedAndAlike,
 } from "../../../../storage/files/file-identity.ts";
 import { type HeldFile, type NamedFile, usedPath } from "../../../../storage/files/held-file.ts";
@@ -74,13 +75,15 @@ export async function seemsUnchanged({ path, identity }: VbdRecord): Promise<boo
 
 /**
  * Whether the disk's data has changed for certain. Unlike `seemsUnchanged`, ignores changes of the inode alone, such as
- * those of `chown`, `ln` or `cp -a`.
+ * those of `chown`, `ln`, `cp -a` or `tar`.
  */
 export async function wasWritten({ path, identity }: VbdRecord): Promise<boolean> {
   if (identity === undefined) return false;
   const before = identity as unknown as FileIdentity;
   const { ctimeNs, inode, device } = before;
-  const after = { ...(await asFarAs(before, path)), ctimeNs, inode, device };
+  const now = await asFarAs(before, path);
+  const mtimeNs = isSameTime(BigInt(before.mtimeNs), BigInt(now.mtimeNs)) ? before.mtimeNs : now.mtimeNs;
+  const after = { ...now, mtimeNs, ctimeNs, inode, device };
   return compareIdentity(before, after) !== undefined && !isUncountedAndAlike(before, after);
 }
 
@@ -102,6 +105,17 @@ export async function areUnwrittenAtStart(
   return true;
 }
 
+/** True if `ctimes` shows that a file was changed or replaced between its close and the guest's start. */
+export function wereChangedBeforeStart(
+  vbds: readonly { identity?: VbdRecord["identity"] }[],
+  ctimes: ReadonlyMap<string, string>,
+): boolean {
+  return vbds.some(({ identity }) => {
+    const { inode = "", ctimeNs } = (identity ?? {}) as Partial<FileIdentity>;
+    return ctimes.size > 0 && ctimeNs !== undefined && ctimes.get(inode) !== ctimeNs;
+  });
+}
+
 /** True if the file was certainly not written since it was closed. Ignores its contents, which may be damaged. */
 export async function isUnwritten({ path, identity }: VbdRecord): Promise<boolean> {
   if (identity === undefined) return false;
@@ -115,7 +129,7 @@ export async function showsWrite({ path, identity }: VbdRecord): Promise<boolean
   const before = identity as unknown as FileIdentity | undefined;
   const stats = await stat(path, { bigint: true }).catch(unlessMissing);
   if (before === undefined || stats === undefined) return true;
-  if (stats.isFile()) return String(stats.mtimeNs) !== before.mtimeNs;
+  if (stats.isFile()) return !isSameTime(BigInt(before.mtimeNs), stats.mtimeNs);
   const after = { ...(await asFarAs(before, path)), spotHashes: before.spotHashes };
   return compareIdentity(before, after) !== undefined && !isUncountedAndAlike(before, after);
 }

@@ -123,7 +123,8 @@ async function note(
   const haveBegun = domains.startUp.haveBegun && domains.startUp.postponed(id) === undefined;
   const record = await metadata.domains.get(id);
   if (record?.owner !== self || (record.state !== "running" && record.state !== "suspended")) return true;
-  const { state, isSilent } = await domains.hypervisor(record.hypervisor).status(id);
+  const status = await domains.hypervisor(record.hypervisor).status(id);
+  const { state, isSilent } = status;
   if (isSilent) return false;
   // Another program, such as `virsh`, has resumed a guest that had arrived paused. A migration notes that itself.
   if (state === "running" && record.state === "suspended" && migrations.outgoing(id) === undefined) {
@@ -136,6 +137,7 @@ async function note(
   const isEarly = !haveBegun || migrations.incoming(id) !== undefined;
   if (isEarly && domains.vbds.attachment(id) === undefined) return true;
   const ended = state === "crashed" || domains.startUp.isPending(id) ? "crashed" : "stopped";
+  await domains.vbds.noteEnd(record, status);
   await metadata.journal.commit({ domain: { ...record, state: ended } });
   changed(id);
   return true;

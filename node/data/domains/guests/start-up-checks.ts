@@ -159,6 +159,7 @@ export class StartUpChecks {
       else if (status.state !== "shutoff") await this.#openLeft(record);
       // Record the guest's end now, because other hosts get this record as soon as this host reconnects. Read the
       // record again: its disks may have grown.
+      if (hasEnded(status)) await domains.vbds.noteEnd(record, status);
       if (hasEnded(status) && wasOn)
         await domains.store({ domain: { ...(await domains.mine(id)), state: "crashed" } });
     } catch (error) {

@@ -269,7 +269,11 @@ export class OutgoingMigration {
         reads: this.#deps.guardReads({
           ...reading,
           // A read may outlast the rounds, and the guest may use its disks directly then.
-          written: (vbd) => (this.isOff || attachment.roundOf(vbd) ? attachment.writtenOf?.(vbd) : undefined),
+          written: (vbd) =>
+            this.isOff || attachment.roundOf(vbd) || !isBeforeHandover(this.state)
+              ? attachment.writtenOf?.(vbd)
+              : undefined,
+          isHandedOver: () => !isBeforeHandover(this.state),
           refuseChanged: async () =>
             attachment instanceof RestingAttachment
               ? attachment.refuseChanged()

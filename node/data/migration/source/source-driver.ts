@@ -406,11 +406,11 @@ export class SourceDriver {
     if (message.type === "handover") await faults.point("source-handover-sent");
   }
 
-  /** Returns the disk for the reads of blocks to send. After the handover, this host's checksums describe no live disk. */
+  /** Returns the disk for the reads of blocks to send. */
   #storeOf(vbd: VbdIndex): BlockStore {
     const { attachment, reads } = this.#deps;
     const store = attachment.store(vbd);
-    return reads !== undefined && isBeforeHandover(this.state) ? reads.checked(vbd, store) : store;
+    return reads?.checked(vbd, store) ?? store;
   }
 
   #sendBlocks({ ticket, purpose, vbd, runs }: Extract<SourceEffect, { type: "send-blocks" }>): void {

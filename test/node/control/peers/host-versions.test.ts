@@ -154,6 +154,27 @@ test("no failover uses the replica of an older host's VM, until a point has come
   expect(await whyStale()).toBeUndefined();
 });
 
+test("no failover uses a replica whose VM has visited an older host since its point", async () => {
+  const { alpha, beta, metadata } = stage();
+  const { versions, stale } = alpha();
+  await beta("0.4.0");
+  await versions.survey();
+  const whole = { generation: 0, point: pointOf(1) };
+  await metadata.journal.commit({
+    point: { domain: "web", labelledAt: 1, source: "gamma", state: "s", whole },
+  });
+  const moveTo = async (owner: string) => {
+    await metadata.guards.put(guardOf(owner, "alpha"));
+    await stale.noteOwner(owner);
+  };
+  const whyStale = () => stale.whyStale({ domain: "web", host: "alpha", owner: "gamma" });
+  await moveTo("gamma");
+  expect(await whyStale()).toBeUndefined();
+  await moveTo("beta");
+  await moveTo("gamma");
+  expect(await whyStale()).toContain("has got no recovery point since");
+});
+
 test("an owner names no older host as a successor, until that has got a point after its update", async () => {
   const { alpha, beta, metadata } = stage();
   const { versions, stale } = alpha();

@@ -159,6 +159,27 @@ test("a pass takes no write of a guest that uses its disks directly for damage, 
   expect((await alpha.service.checks.doubted(id))?.blocks).toMatchObject([{ offset: 9 * BLOCK_SIZE_BYTES }]);
 });
 
+test.each([true, false])(
+  "a block that is sent after the handover is compared too; a sound copy exists: %s",
+  async (hasCopy) => {
+    const { beta, gamma, id, path, isDoubtedOn } = await start({ hasCopy });
+    writeSilently(path, OFFSET, Buffer.of(SOUND));
+    const attachment = beta.parts.domains.vbds.attachment(id)!;
+    const arrived = await gamma.pathOf(id);
+    const fence = attachment.fence.bind(attachment);
+    // A block that a round has put off is left for post-copy, although the guest has not written it.
+    attachment.fence = () => {
+      writeSilently(path, OFFSET, Buffer.of(DAMAGED));
+      writeSilently(arrived, OFFSET, Buffer.of(0));
+      attachment.roundOf(0)!.add(BLOCK);
+      return fence();
+    };
+    await beta.migrate(id, gamma);
+    expect(bytesIn(await gamma.disk(id))).toEqual([WRITTEN, hasCopy ? SOUND : DAMAGED]);
+    if (!hasCopy) await expect.poll(() => isDoubtedOn(gamma), { timeout: 10_000 }).toBe(true);
+  },
+);
+
 test("beside a guest that uses its disks directly, a differing block is withheld, and raises no doubt", async () => {
   const { beta, id, isDoubtedOn } = await start();
   const { domains, guardReads } = beta.parts;

@@ -3,6 +3,7 @@
 import { readFileSync, rmSync, truncateSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
 import { afterEach, beforeEach, expect, test } from "vitest";
+import { laterStates } from "../../../../node/api/replication/later-states.ts";
 import { FileReader } from "../../../../node/archive/export/file-reader.ts";
 import { FileWriter } from "../../../../node/archive/export/file-writer.ts";
 import { type ExportDeps, ExportRun } from "../../../../node/data/export/export-run.ts";
@@ -238,16 +239,22 @@ test("the import of an intact file fails if a layer has come out wrong", async (
   expect(await importIt()).toMatchObject({ isWhole: true });
 });
 
-test("an import keeps a point whose writes a failover has lost", async () => {
-  const { alpha, beta } = hosts;
-  await hosts.send();
-  await hosts.write(0, 1, 80);
-  await alpha.metadata.journal.commit({ domain: { ...(await alpha.domains.mine(ID)), generation: 4 } });
-  await exportDomain();
-  beta.parts.control.isPointLost = async () => true;
-  await importIt();
-  expect((await beta.metadata.keptPoints.get(ID))?.older).toMatchObject([{ isLaterState: true }]);
-});
+test.each([true, "unknown"] as const)(
+  "an import keeps a point if a failover has lost its writes: %s",
+  async (isLost) => {
+    const { alpha, beta } = hosts;
+    await hosts.send();
+    await hosts.write(0, 1, 80);
+    await alpha.metadata.journal.commit({ domain: { ...(await alpha.domains.mine(ID)), generation: 4 } });
+    await exportDomain();
+    beta.parts.control.isPointLost = async () => isLost;
+    await importIt();
+    expect((await beta.metadata.keptPoints.get(ID))?.older).toMatchObject([{ isLaterState: true }]);
+    expect(await laterStates({ ...beta.parts, dataDir: beta.paths.dataDir })).toMatchObject([
+      { isCertain: isLost === true },
+    ]);
+  },
+);
 
 test("the export of a domain that is off fails if another program writes to a disk", async () => {
   await hosts.alpha.domains.vbds.close(ID);

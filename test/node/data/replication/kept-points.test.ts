@@ -1,5 +1,6 @@
 /** Tests the older points of a copy: which ones stay, how they are read, and how the copy goes back to one. */
 
+import { execFileSync } from "node:child_process";
 import { hash, randomUUID } from "node:crypto";
 import fs, {
   chmodSync,
@@ -497,6 +498,16 @@ test.each(Object.keys(OTHER_IDENTITIES))("%s on a replica drops no point", async
     expect([contentsOf(pin), pin.warning]).toEqual([digests, undefined]);
     await pin.release();
   }
+});
+
+test("`tar` on a replica without checksums drops no point", async () => {
+  await send(2, 3);
+  await hosts.beta.metadata.journal.commit({ sums: { domain: ID, disks: [] } });
+  const [folder, archive] = [hosts.beta.paths.domainFolder(ID), join(hosts.beta.paths.dataDir, "copy.tar")];
+  execFileSync("tar", ["--format=gnu", "-cf", archive, "-C", folder, "root.raw"]);
+  execFileSync("tar", ["-xf", archive, "-C", folder]);
+  await send(1, 3);
+  expect(await names()).toEqual(["3.3", "3.2", "3.1"]);
 });
 
 test("chmod on a replica with an incomplete recovery point drops no point", async () => {

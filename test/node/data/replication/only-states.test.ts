@@ -2,7 +2,9 @@
 
 import { readFileSync, rmSync, utimesSync, writeFileSync } from "node:fs";
 import { describe, expect, test } from "vitest";
+import { laterStates, newerCopies } from "../../../../node/api/replication/later-states.ts";
 import { disown } from "../../../../node/control/recovery/repair.ts";
+import { noteEnd } from "../../../../node/data/domains/guests/guest-end.ts";
 import { BLOCK_SIZE_BYTES } from "../../../../protocol/units.ts";
 import { type RunningHost, startHosts } from "../data-hosts.ts";
 
@@ -130,6 +132,36 @@ describe("after an older image was copied over a stopped VM's disk,", () => {
       await owner.point(id);
       const { [last!]: kept, ...others } = await statesOn(beta, id);
       expect([kept, Object.values(others)]).toEqual([1, [0]]);
+    },
+  );
+
+  test("`status` names the kept point, and is not urgent: it may have been `fsck`", async () => {
+    const { alpha, beta, id } = await replicated(1);
+    await alpha.service.domains.halt(id);
+    await putBack(alpha, id);
+    await alpha.point(id);
+    const later = await laterStates({ ...beta.parts, dataDir: beta.parts.paths.dataDir });
+    expect(newerCopies({ hostName: "beta", later })).toMatchObject([{ code: "COPY_NEWER", isUrgent: false }]);
+  });
+
+  test.each([
+    ["guest", true],
+    ["guest", false],
+    ["host", true],
+    ["host", false],
+  ])(
+    "after a crash of the %s, the point stays only if the disk was overwritten: %s",
+    async (what, isPutBack) => {
+      const { alpha, beta, id } = await replicated(1);
+      await alpha.write(id, { block: 1, byte: 5 });
+      if (what === "host") await alpha.kill();
+      alpha.hypervisor.guests.clear();
+      await (what === "host" ? alpha.start() : noteEnd(id, alpha.parts));
+      if (isPutBack) await putBack(alpha, id);
+      await alpha.service.domains.start(id);
+      await alpha.write(id, { block: 0, byte: 7 });
+      await alpha.point(id);
+      expect(Object.values(await statesOn(beta, id))).toEqual(isPutBack ? [7, 1] : [7]);
     },
   );
 

@@ -176,8 +176,13 @@ test("a host that was set back to a backup does not rely on what it knew of the 
   expectEqual();
   await hosts.points.stop();
   expect(await hosts.points.list(ID)).toMatchObject([{ name: "3.2" }, { name: "3.2", isLaterState: true }]);
-  expect(newerCopies({ hostName: "beta", later: await laterStates(hosts.beta.parts) })).toMatchObject([
-    { code: "COPY_NEWER", remedy: expect.stringContaining("sojourn backup web --point 3.2") },
+  expect(
+    newerCopies({
+      hostName: "beta",
+      later: await laterStates({ ...hosts.beta.parts, dataDir: hosts.beta.paths.dataDir }),
+    }),
+  ).toMatchObject([
+    { code: "COPY_NEWER", isUrgent: true, remedy: expect.stringContaining("sojourn backup web --point 3.2") },
   ]);
   await hosts.points.fromWhole(ID, () => hosts.points.goBackTo(ID, "3.2"));
   expect(hosts.beta.disks()).toEqual(later);

@@ -8,7 +8,12 @@ import { stat } from "node:fs/promises";
 import { BLOCK_SIZE_BYTES, type BlockIndex, blockCountOf } from "../../../../../protocol/units.ts";
 import { LABEL_BYTES } from "../../../../../storage/blocks/volume-label.ts";
 import { currentBootId } from "../../../../../storage/files/boot-id.ts";
-import { type FileIdentity, fingerprint, lastChangeOf } from "../../../../../storage/files/file-identity.ts";
+import {
+  type FileIdentity,
+  fingerprint,
+  isSameTime,
+  lastChangeOf,
+} from "../../../../../storage/files/file-identity.ts";
 import { lastingIdOf } from "../../../../../storage/files/lasting-id.ts";
 import { SUM_UNKNOWN, SUM_ZERO } from "../../../../../storage/sums/block-sum.ts";
 import { type Sample, SampleReader } from "../../../../../storage/sums/samples.ts";
@@ -176,8 +181,7 @@ async function judge(
  */
 async function hasSameTime(path: string, identity: FileIdentity | undefined): Promise<boolean> {
   const info = await stat(path, { bigint: true });
-  if (info.isBlockDevice()) return true;
-  const before = BigInt(identity?.mtimeNs ?? -1);
-  // Some archives and file systems keep only whole seconds.
-  return info.mtimeNs === before || info.mtimeNs === before - (before % 1_000_000_000n);
+  return (
+    info.isBlockDevice() || (identity !== undefined && isSameTime(BigInt(identity.mtimeNs), info.mtimeNs))
+  );
 }
