@@ -54,7 +54,7 @@ export const program = defineConfig({
 });
 
 /** A worker thread shares no file with the program, so that `threadProgram` can keep all of its code in memory. */
-const threads = ["node/data/transfer/lanes/lane-thread.ts", "storage/blocks/hash-thread.ts"].map((input) =>
+const threads = ["storage/blocks/hash-thread.ts"].map((input) =>
   defineConfig({
     ...program,
     input,

@@ -9,7 +9,7 @@
 
 import { BlockBitmap } from "./block-bitmap.ts";
 import { assert } from "./errors.ts";
-import { BLOCKS_PER_MESSAGE_MAX, WIDE_BLOCKS_MAX } from "./limits.ts";
+import { BLOCKS_PER_MESSAGE_MAX } from "./limits.ts";
 import type { VbdIndex } from "./messages.ts";
 import type { BlockIndex, BlockRun } from "./units.ts";
 
@@ -294,7 +294,7 @@ export class BlockSender {
     for (let turn = 0; turn <= this.toSend.length; turn++) {
       const vbd = (this.#cursor.vbd + turn) % this.toSend.length;
       const from = turn === 0 ? this.#cursor.block : 0;
-      const runs = aligned(this.#gather(vbd, from, allowance));
+      const runs = this.#gather(vbd, from, allowance);
       if (runs.length === 0) continue;
       const last = runs[runs.length - 1]!;
       this.#cursor = { vbd, block: last.start + last.count };
@@ -354,16 +354,6 @@ export class BlockSender {
       for (const { start, count } of partsIn(next, run)) layer[vbd]!.addRange(start, count);
     }
   }
-}
-
-/**
- * Shortens a run that fills a wide message, so that the next ones begin at multiples of their size. The kernel caches
- * aligned ranges in large pages, which takes less than half of the CPU time.
- */
-function aligned(runs: BlockRun[]): BlockRun[] {
-  const [run] = runs;
-  if (run?.count !== WIDE_BLOCKS_MAX) return runs;
-  return [{ start: run.start, count: WIDE_BLOCKS_MAX - (run.start % WIDE_BLOCKS_MAX) }];
 }
 
 /** Returns the parts of `run` that are in `blocks`. */

@@ -45,10 +45,7 @@ export const SOCKETS_PROTOCOL = "/sojourn/sockets/1.0.0";
 /** The libp2p protocol id for the leases and votes of automatic failover. Uses the control network. */
 export const FAILOVER_PROTOCOL = "/sojourn/guard/1.0.0";
 
-/**
- * Largest body of a frame on the wire: room for 1 MiB of blocks and the list of their positions. Only a wide
- * message is larger.
- */
+/** Largest body of a frame on the wire: room for 1 MiB of blocks and the list of their positions. */
 export const FRAME_BODY_SIZE_MAX = (1 << 20) + (64 << 10);
 
 /**
@@ -63,10 +60,8 @@ export const MEMORY_CHUNK_SIZE_MAX = 256 << 10;
 /** Size limit of a `memory` message if the destination supports `long-chunks`. Its variants keep the lower limit. */
 export const LONG_CHUNK_SIZE_MAX = 1 << 20;
 
-/** On a stream that has had a lane, `memory` and the `blocks` of pre-copy may be wide: they have up to this much data. */
-export const WIDE_DATA_SIZE_MAX = 4 << 20;
-export const WIDE_BLOCKS_MAX = WIDE_DATA_SIZE_MAX / BLOCK_SIZE_BYTES;
-export const WIDE_BODY_SIZE_MAX = WIDE_DATA_SIZE_MAX + (64 << 10);
+/** One `stored-batch` answers at most this many messages. */
+export const STORED_TICKETS_MAX = 4;
 
 /** For the ability `page-changes`, each host can cache this many pages of a migrating VM's memory: one bank of 256 MiB. */
 export const BANK_PAGES = 1 << 16;

@@ -319,6 +319,8 @@ export type DestinationMessage =
    * the guest had overwritten them.
    */
   | { type: "stored"; ticket: number }
+  /** Stands for several `stored`, in this order. Sent only in a pipeline. */
+  | { type: "stored-batch"; tickets: readonly number[] }
   /**
    * Answers an `offer` with the blocks whose contents have to be sent. `places` are the positions of these blocks in
    * the offer, counted from 0.

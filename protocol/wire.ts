@@ -6,7 +6,7 @@
  *   +-------+-------+---------------+
  *   | type  | flags | checksum      |
  *   +-------+-------+---------------+
- *   | body (0 to FRAME_BODY_SIZE_MAX bytes; more in a wide message) ...
+ *   | body (0 to FRAME_BODY_SIZE_MAX bytes) ...
  *
  *   type       the message, see the tables of `wire/`. A receiver refuses an unknown type, unless the type has
  *              OPTIONAL set: then it skips the frame.
@@ -21,7 +21,7 @@
 
 import { badField } from "./bytes.ts";
 import { assert, ProtocolError } from "./errors.ts";
-import { FRAME_BODY_SIZE_MAX, MESSAGE_SIZE_MAX, WIDE_BODY_SIZE_MAX } from "./limits.ts";
+import { FRAME_BODY_SIZE_MAX, MESSAGE_SIZE_MAX } from "./limits.ts";
 import type { DestinationMessage, Message, SourceMessage } from "./messages.ts";
 import { blockCountOf } from "./units.ts";
 import { DESTINATION_BODIES } from "./wire/destination-bodies.ts";
@@ -54,8 +54,8 @@ export type Codec = {
   encode(message: Message, options?: { isSparse: boolean }): readonly Frame[];
   /** Replaces the sparse checksum of an encoded frame by one over its whole body. Leaves other frames unchanged. */
   sumWholly(frame: Uint8Array): void;
-  /** Returns a decoder for a channel on which the source of a migration sends. `takesWide`: it may have lanes. */
-  decodeSource(options?: { takesWide: boolean }): Decoder<SourceMessage>;
+  /** Returns a decoder for a channel on which the source of a migration sends. */
+  decodeSource(): Decoder<SourceMessage>;
   /** Returns a decoder for a channel on which the destination of a migration sends. */
   decodeDestination(): Decoder<DestinationMessage>;
 };
@@ -65,7 +65,7 @@ export function createCodec({ crc32 }: { crc32: Crc32 }): Codec {
     encode: (message, { isSparse } = { isSparse: false }) =>
       encodeMessage<Message>(message, { table: BODIES, isSparse, crc32 }),
     sumWholly: (frame) => sumWholly(frame, crc32),
-    decodeSource: (options) => new Decoder<SourceMessage>(SOURCE_BODIES, crc32, options),
+    decodeSource: () => new Decoder<SourceMessage>(SOURCE_BODIES, crc32),
     decodeDestination: () => new Decoder<DestinationMessage>(DESTINATION_BODIES, crc32),
   };
 }
@@ -83,8 +83,7 @@ export function encodeMessage<M extends TypedMessage>(
   const writer = new FieldWriter();
   const data = body.write(message, writer);
   const fields = writer.finish();
-  const bodyBytesMax = body.readWide === undefined ? FRAME_BODY_SIZE_MAX : WIDE_BODY_SIZE_MAX;
-  const bodies = split(data === undefined ? [fields] : [fields, data], bodyBytesMax);
+  const bodies = split(data === undefined ? [fields] : [fields, data]);
   assert(bodies.length === 1 || body.bitmapSets !== undefined, `${message.type} is larger than a frame`);
   const sumFlag = isSparse && body.isBulk ? SPARSE : 0;
   return bodies.map((parts, index) => {
@@ -94,14 +93,14 @@ export function encodeMessage<M extends TypedMessage>(
 }
 
 /** Splits `parts`, without copying, so that each result fits into the body of a frame. Returns at least one body. */
-function split(parts: readonly Uint8Array[], bodyBytesMax: number): Uint8Array[][] {
+function split(parts: readonly Uint8Array[]): Uint8Array[][] {
   const bodies: Uint8Array[][] = [[]];
-  let room = bodyBytesMax;
+  let room = FRAME_BODY_SIZE_MAX;
   for (const part of parts) {
     for (let offset = 0; offset < part.length; ) {
       if (room === 0) {
         bodies.push([]);
-        room = bodyBytesMax;
+        room = FRAME_BODY_SIZE_MAX;
       }
       const piece = part.subarray(offset, offset + room);
       bodies.at(-1)!.push(piece);
@@ -154,7 +153,6 @@ function sumWholly(frame: Uint8Array, crc32: Crc32): void {
 export class Decoder<M extends TypedMessage> {
   readonly #bodies: ReadonlyMap<number, readonly [type: string, MessageBody<M>]>;
   readonly #crc32: Crc32;
-  readonly #takesWide: boolean;
   #vbds: readonly VbdShape[] | undefined;
   /** Size limit for one set of bitmaps (one per disk), in memory and on the wire. */
   #bitmapsSizeMax = 0;
@@ -162,11 +160,10 @@ export class Decoder<M extends TypedMessage> {
   #pieces: Uint8Array[] = [];
   #pieceType = 0;
 
-  constructor(bodies: MessageBodies<M>, crc32: Crc32, { takesWide } = { takesWide: false }) {
+  constructor(bodies: MessageBodies<M>, crc32: Crc32) {
     const entries = Object.entries<MessageBody<M>>(bodies);
     this.#bodies = new Map(entries.map(([type, body]) => [body.number, [type, body]]));
     this.#crc32 = crc32;
-    this.#takesWide = takesWide;
   }
 
   /**
@@ -213,7 +210,7 @@ export class Decoder<M extends TypedMessage> {
     const whole = this.#pieces.length === 0 ? body : concatenated([...this.#pieces, body]);
     this.#pieces = [];
     const reader = new FieldReader(name, whole, { vbds: this.#vbds, bitmapBytesMax: this.#sizeMax(codec) });
-    const message = this.#takesWide && codec.readWide ? codec.readWide(reader) : codec.read(reader);
+    const message = codec.read(reader);
     reader.end();
     return message;
   }
@@ -226,8 +223,7 @@ export class Decoder<M extends TypedMessage> {
     const view = new DataView(frame.buffer, frame.byteOffset, frame.length);
     const [type, flags] = [view.getUint16(0), view.getUint16(2)];
     const [name, codec] = this.#bodies.get(type) ?? [];
-    const mayBeWide = this.#takesWide && codec?.readWide !== undefined;
-    const limitBytes = FRAME_HEADER_SIZE + (mayBeWide ? WIDE_BODY_SIZE_MAX : FRAME_BODY_SIZE_MAX);
+    const limitBytes = FRAME_HEADER_SIZE + FRAME_BODY_SIZE_MAX;
     if (frame.length > limitBytes) throw tooLarge(frame.length, limitBytes);
     // Do not use `subarray`: it would return the transport's own kind of array (such as Buffer), but messages have
     // plain ones.

@@ -7,8 +7,6 @@ import { labStep, step } from "./gate/step.ts";
 import { LAYERS, LIBVIRT, LINUX_GUEST, XEN } from "./labs.ts";
 
 const WEEK = "testnet/labs/week";
-/** The disks of a week are too small for lanes, unless those are forced on. */
-export const WITH_LANES = "SOJOURN_LANES=2";
 
 export const GATE: Gate = {
   setup: step("setup", `. .ci/steps.sh; prepare; ${BUNDLE}`, { minutes: 2 }),
@@ -23,7 +21,6 @@ export const GATE: Gate = {
     labStep("week-libvirt-lists", `--libvirt --no-shrink --replay ${WEEK}/libvirt/lists/*`, {
       minutes: 4,
       needs: LIBVIRT,
-      before: WITH_LANES,
     }),
     labStep("week-plain", "--no-shrink --seeds 5", { minutes: 3, needs: [ROOT] }),
     labStep("week-libvirt", "--libvirt --debian mixed --no-shrink --seeds 5", { minutes: 3, needs: LIBVIRT }),

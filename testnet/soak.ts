@@ -6,13 +6,12 @@ import { DEBIAN_12, programs, ROOT, SLOW_LINKS } from "./gate/needs.ts";
 import { BUNDLE } from "./gate/shell.ts";
 import type { Draw, Soak } from "./gate/soak.ts";
 import { labStep, step } from "./gate/step.ts";
-import { WITH_LANES } from "./gate.ts";
 import { STEPS as KVM_STEPS } from "./hosts/kvm/steps.ts";
 import { FAULT_NAMES } from "./hosts/libvirt/breaks.ts";
 import { BREAKS } from "./hosts/xen/breaks.ts";
 import { SINGLE_GUESTS } from "./hosts/xen/single-guests.ts";
 import { killCases } from "./labs/faults/kill-cases.ts";
-import { controlLinkCases, laneCases, linkCases } from "./labs/faults/link-cases.ts";
+import { controlLinkCases, linkCases } from "./labs/faults/link-cases.ts";
 import { PARTS as NIGHT_PARTS } from "./labs/night/night.ts";
 import { breaksOf, nameOf } from "./labs/points/point-run.ts";
 import type { Dice } from "./labs/week/dice.ts";
@@ -31,7 +30,6 @@ const weeks = (seed: number): string => `--no-shrink --from ${seed} --seeds 4`;
 /** Without root, a week fills no disk. */
 const WEEKS: Draw[] = [
   (_, seed) => labStep("week-plain", weeks(seed), { minutes: 4, needs: [ROOT] }),
-  (_, seed) => labStep("week-lanes", weeks(seed), { minutes: 4, needs: [ROOT], before: WITH_LANES }),
   (_, seed) => labStep("week-layers", `--layers ${weeks(seed)}`, { minutes: 4, needs: LAYERS }),
   (dice, seed) =>
     labStep(
@@ -58,7 +56,7 @@ const RANDOMISED: Draw[] = [
 
 const OTHER_LABS: Draw[] = [
   (dice, seed) => {
-    const cases = [...killCases(), ...linkCases(), ...controlLinkCases(), ...laneCases()];
+    const cases = [...killCases(), ...linkCases(), ...controlLinkCases()];
     const names = some(dice, 12, cases).map(({ name }) => name);
     return labStep("faults", `--seed ${seed} --only ${names.join(",")}`, { minutes: 4 });
   },

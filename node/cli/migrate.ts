@@ -339,11 +339,7 @@ const LIMITS: Record<NonNullable<HopReport["limitedBy"]>, (report: HopReport) =>
 };
 
 function transferOf(report: HopReport): string | undefined {
-  const { connections, limitedBy, wasOff } = report;
-  if (connections === undefined) return undefined;
-  const memory = wasOff ? "" : `, ${connections.memory} for the memory`;
-  const limit = limitedBy === undefined ? "" : `; limited by ${LIMITS[limitedBy](report)}`;
-  return `${formatCount(connections.disk, "connection")} for the disks${memory}${limit}`;
+  return report.limitedBy && `limited by ${LIMITS[report.limitedBy](report)}`;
 }
 
 function guestOf({ slowed, wasRestarted, bootNotes = [] }: HopReport): string | undefined {

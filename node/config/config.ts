@@ -92,8 +92,7 @@ const Migration = z.strictObject({
       .max(1 << 20)
       .default(4096),
     {
-      description:
-        "most blocks sent and not yet acknowledged; only the default grows, up to four times, with parallel connections",
+      description: "most blocks sent and not yet acknowledged; only the default doubles on a fast link",
       reason: "16 MiB: enough for 10 Gbit/s with a round trip of 12 ms, or for 1 Gbit/s with 120 ms",
     },
   ),

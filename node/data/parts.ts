@@ -4,7 +4,6 @@
  */
 
 import { mkdirSync } from "node:fs";
-import { availableParallelism } from "node:os";
 import { dirname } from "node:path";
 import type { DomainRecord } from "../../storage/metadata/records.ts";
 import { ExportRegistry } from "../../storage/nbd/export-registry.ts";
@@ -54,8 +53,6 @@ import { PlanService } from "./services/plan-service.ts";
 import { ReplicationService } from "./services/replication-service.ts";
 import { StatusService } from "./services/status-service.ts";
 import type { Comparison, ComparisonGuard } from "./transfer/block-reader.ts";
-import { HostLanes } from "./transfer/lanes/host-lanes.ts";
-import { lanePolicy } from "./transfer/lanes/policy.ts";
 import type { LiveReading, ReadGuard, ReadGuardDeps } from "./transfer/read-guard.ts";
 import { ReceptionRoom } from "./transfer/reception-room.ts";
 import { VersionGate } from "./version-gate.ts";
@@ -87,7 +84,6 @@ type HostDeps = DataHost &
     /** The parts that are told when a VM's record has changed. */
     watchers: ((domain: string) => void)[];
     cores: SpareCores;
-    lanes: HostLanes;
     hooks: Hooks;
     forecasts: Forecasts;
     room: ReceptionRoom;
@@ -135,7 +131,7 @@ export function buildParts(host: DataHost): DataParts {
 }
 
 function buildHost(host: DataHost): HostDeps {
-  const { config, self, control, clock, log, faults } = host;
+  const { config, self, control, clock, log } = host;
   const network = new VersionGate(host.network, control);
   const paths = hostPaths(config.dataDir);
   mkdirSync(dirname(paths.nbdSocket), { recursive: true, mode: 0o700 });
@@ -157,8 +153,6 @@ function buildHost(host: DataHost): HostDeps {
     isRemoved: async (domain) => (await control.metadata.domains.get(domain))?.state === "gone",
   });
   const cores = new SpareCores(clock);
-  const policy = lanePolicy(availableParallelism(), process.env.SOJOURN_LANES);
-  const { stallTimeoutMs } = config.migration;
   return {
     ...host,
     network,
@@ -169,7 +163,6 @@ function buildHost(host: DataHost): HostDeps {
     metadata: control.metadata,
     cores,
     watchers,
-    lanes: new HostLanes({ policy, stallTimeoutMs, cores, faults, clock, log }),
     changed: (domain: string): void => {
       host.changed(domain);
       for (const watcher of watchers) watcher(domain);
@@ -351,7 +344,6 @@ export async function startParts(deps: DataParts): Promise<void> {
   await replication.lacking.resume();
   await keptMemory.start();
   await refuseGuestsLeftBehind(deps);
-  await deps.lanes.serve(network);
   await migrations.serve();
   await lendSums(deps);
   await points.serve(network);

@@ -17,15 +17,14 @@ import { NetworkError } from "../transport/errors.ts";
 import type { Channel, ChannelHandler, Connection, Network } from "../transport/network.ts";
 import { CHECK_PROTOCOL, DOUBTS_PROTOCOL } from "./check/requests.ts";
 import { say } from "./replicas/point-link.ts";
-import { LANES_PROTOCOL } from "./transfer/lanes/host-lanes.ts";
 
 type Refusal = ReturnType<typeof refusalOf>;
 
 /**
  * A migration that has begun must reach its end, or its guest could stay frozen. So an incoming one is checked only when
- * it begins, by `admitSource`. Memory and lanes belong to a channel that has passed.
+ * it begins, by `admitSource`. Its memory belongs to a channel that has passed.
  */
-const UNGATED: readonly string[] = [MIGRATION_PROTOCOL, MEMORY_PROTOCOL, LANES_PROTOCOL];
+const UNGATED: readonly string[] = [MIGRATION_PROTOCOL, MEMORY_PROTOCOL];
 
 /** The protocols that can tell the other host why. An older host learns the reason in no other way. */
 const REFUSALS: Readonly<Record<string, (channel: Channel, refusal: Refusal) => Promise<void>>> = {

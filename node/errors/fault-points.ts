@@ -42,7 +42,7 @@ export const FAULT_POINTS = {
     "a point arrived completely and is flushed; the journal does not say so yet",
   "destination-point-whole": "the journal says that a point is whole; its undo logs are still there",
   "source-point-exporting": "some blocks are about to be read for the file of an export",
-  "lane-sending": "a frame is about to be given to a lane; `throw` cuts that lane, and `stall` silences it",
+  "memory-sending": "a frame of memory is about to be sent; `throw` ends the session, as a lost link does",
   "restore-before-commit":
     "a restore has its new files, and the VM is off; the journal does not name them yet",
   "restore-committed": "the journal names a restore's new files; they are not in their places yet",

@@ -37,3 +37,20 @@ export const optionCalls: () => OptionCalls | undefined = systemCalls((libc) => 
   control: libc.func("int fcntl(int fd, int command, int value)"),
   set: libc.func("int setsockopt(int fd, int level, int name, const void *value, uint32_t length)"),
 }));
+
+/** koffi does not keep a call's buffers from the garbage collector. */
+const inCalls = new Set<unknown>();
+
+export type NativeCall = { (...values: unknown[]): unknown; async(...values: unknown[]): void };
+
+/** Runs a C function that returns a number on a thread of Node's pool. */
+export function onPool(call: NativeCall, ...values: unknown[]): Promise<number> {
+  return new Promise((resolve, reject) => {
+    call.async(...values, (error: unknown, result: number | bigint) => {
+      inCalls.delete(values);
+      if (error) reject(error);
+      else resolve(Number(result));
+    });
+    inCalls.add(values);
+  });
+}

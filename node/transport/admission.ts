@@ -26,6 +26,8 @@ export type AdmissionOptions = {
    * direction, and again for each channel.
    */
   allowPeers?: (peer: HostId) => boolean;
+  /** False makes a data network work without pipelines, as that of 0.6.0 does. */
+  hasPipelines?: boolean;
 };
 
 type Connected = { timeline: object; remotePeer: PeerId };
@@ -51,7 +53,9 @@ export class Admission {
     const keys = this.#keys;
     const isData = this.#options.role === "data";
     const noises = keys === undefined ? noise() : keyedNoise(keys);
-    const encrypters = isData ? [nativeTls(keys === undefined ? {} : { keys }), noises] : [noises];
+    const encrypters = isData
+      ? [nativeTls({ ...(keys && { keys }), offersPipeline: this.#options.hasPipelines ?? true }), noises]
+      : [noises];
     return encrypters.map((each) => this.#handshakes.watch(each));
   }
 

@@ -1,5 +1,6 @@
 /**
- * Carries whole frames between two hosts over a libp2p stream (a `Channel`, see `network.ts`).
+ * Carries whole frames between two hosts over a libp2p stream (a `Channel`, see `network.ts`). On a connection with a
+ * pipeline, the frames travel in the stream's `Flow`, and the stream only begins and ends the channel.
  *
  * Receiving: libp2p delivers bytes as they arrive, even if no code reads them. They go into a decoder. When the
  * decoder holds more than the high-water mark, the stream is paused: the muxer then grants the sender no more window,
@@ -13,11 +14,13 @@
 import type { Stream, StreamCloseEvent } from "@libp2p/interface";
 import { assert } from "../../protocol/errors.ts";
 import { FRAME_BODY_SIZE_MAX } from "../../protocol/limits.ts";
+import { lasting } from "../../storage/blocks/bulk-buffers.ts";
 import { Turns, untilAborted } from "../../storage/turns.ts";
 import { drained } from "./drained.ts";
 import { NetworkError } from "./errors.ts";
 import { encodeFrame, FRAME_HEADER_SIZE, FrameDecoder, sizeOf } from "./framing.ts";
 import { type Channel, type FrameSource, type HostId, sendAll } from "./network.ts";
+import type { Flow } from "./pipeline/flow.ts";
 
 /** The largest frame of the protocol: its body, and room for its header. */
 const FRAME_SIZE_MAX = FRAME_BODY_SIZE_MAX + 64;
@@ -37,6 +40,7 @@ export class StreamChannel implements Channel {
   readonly sink = (source: FrameSource): Promise<void> => sendAll(this, source);
 
   readonly #stream: Stream;
+  readonly #flow: Flow | undefined;
   readonly #decoder = new FrameDecoder();
   readonly #frameSizeMax: number;
   readonly #highWaterMark: number;
@@ -54,9 +58,14 @@ export class StreamChannel implements Channel {
   readonly #sends = new Turns();
   #closing: Promise<void> | undefined;
 
-  constructor({ stream, peer }: { stream: Stream; peer: HostId }, options: StreamChannelOptions = {}) {
+  constructor(
+    { stream, peer, flow }: { stream: Stream; peer: HostId; flow?: Flow | undefined },
+    options: StreamChannelOptions = {},
+  ) {
     this.peer = peer;
     this.#stream = stream;
+    this.#flow = flow;
+    if (flow !== undefined) flow.onFrame = () => this.#wake?.();
     this.#frameSizeMax = options.frameSizeMax ?? FRAME_SIZE_MAX;
     const frameWithHeader = this.#frameSizeMax + FRAME_HEADER_SIZE;
     this.#highWaterMark = options.receiveBufferSizeMax ?? Math.max(1 << 20, frameWithHeader);
@@ -69,7 +78,10 @@ export class StreamChannel implements Channel {
     // the stream is not open any more.
     this.#peerEnded = stream.remoteWriteStatus === "closed" && stream.status === "open";
     this.#noteComplete();
-    if (stream.status !== "open") this.#failure = this.#lost(`the network stream is ${stream.status}`);
+    if (stream.status !== "open") {
+      this.#failure = this.#lost(`the network stream is ${stream.status}`);
+      flow?.end(this.#failure);
+    }
     stream.addEventListener("message", (event) => this.#onMessage(event.data));
     stream.addEventListener("remoteCloseWrite", () => this.#onPeerEnded());
     stream.addEventListener("close", (event) => this.#onClose(event));
@@ -77,6 +89,10 @@ export class StreamChannel implements Channel {
 
   get protocol(): string {
     return this.#stream.protocol;
+  }
+
+  get hasPipeline(): boolean {
+    return this.#flow !== undefined;
   }
 
   /** Resolves when this host's `close` has finished; undefined before `close`. Never rejects. */
@@ -130,6 +146,7 @@ export class StreamChannel implements Channel {
   abort(error: Error): void {
     this.#failure ??= error;
     this.#decoder.clear();
+    this.#flow?.clear();
     this.#stream.abort(error);
     this.#wake?.();
   }
@@ -139,10 +156,11 @@ export class StreamChannel implements Channel {
     const sizeBytes = sizeOf(parts);
     if (sizeBytes > this.#frameSizeMax) throw this.#tooLarge(sizeBytes);
     await this.#guarded(signal, async () => {
+      if (this.#flow !== undefined) return this.#flow.send(parts, sizeBytes);
       // The queue may still be full: a send that was aborted while it waited has left its frame there. So
       // check for space again.
       await drained(this.#stream, signal);
-      this.#stream.send(encodeFrame(parts, sizeBytes));
+      this.#stream.send(encodeFrame(parts.map(lasting), sizeBytes));
       await drained(this.#stream, signal);
     });
   }
@@ -166,13 +184,14 @@ export class StreamChannel implements Channel {
   }
 
   #nextFrame(): Uint8Array | undefined {
-    const announced = this.#decoder.announcedSize();
+    const frame = this.#flow?.next();
+    const announced = frame?.length ?? this.#decoder.announcedSize();
     if (announced !== undefined && announced > this.#frameSizeMax) {
       const error = this.#tooLarge(announced);
       this.abort(error);
       throw error;
     }
-    return this.#decoder.next();
+    return frame ?? this.#decoder.next();
   }
 
   #onMessage(data: Parameters<FrameDecoder["push"]>[0]): void {
@@ -198,6 +217,7 @@ export class StreamChannel implements Channel {
     if (!this.#peerEnded || (event.error !== undefined && !this.#complete)) {
       this.#failure ??= this.#lost("the connection was cut, or the other host aborted it", event.error);
     }
+    this.#flow?.end(event.error ?? new Error("the network stream has closed"));
     this.#wake?.();
   }
 

@@ -50,14 +50,14 @@ export async function proveMembership(tls: TLSSocket, context: ProofContext): Pr
  * Reads exactly `size` bytes with one listener. Do not attach a new listener for each attempt: it would fire at every
  * tick while a message is incomplete, so a peer that sends one byte could keep this process busy for ever.
  */
-function readExactly(tls: TLSSocket, size: number, signal: AbortSignal | undefined): Promise<Buffer> {
+export function readExactly(tls: TLSSocket, size: number, signal: AbortSignal | undefined): Promise<Buffer> {
   return new Promise((resolve, reject) => {
     const onReadable = (): void => {
       const bytes: Buffer | null = tls.read(size);
       if (bytes === null) return;
       forget();
       if (bytes.byteLength === size) resolve(bytes);
-      else reject(new Error("the other host's proof of membership is incomplete"));
+      else reject(new Error("the other host's part of the handshake is incomplete"));
     };
     const onGone = (): void => {
       forget();

@@ -18,13 +18,7 @@ import { type TCPComponents, type TCPOptions, tcp } from "@libp2p/tcp";
 import type { Uint8ArrayList } from "uint8arraylist";
 import { assert } from "../../protocol/errors.ts";
 import { familyOf } from "./own-addresses.ts";
-import { openSmallSegments, setUnsentMax, setUrgent } from "./socket-options.ts";
-
-/**
- * The kernel buffers at most this many unsent bytes for a socket. Without a limit it buffers megabytes, and on a slow
- * link a ping or a guest's read would wait for seconds behind them.
- */
-const UNSENT_BYTES_MAX = 128 << 10;
+import { openSmallSegments, setUnsentMax, setUrgent, UNSENT_BYTES_MAX } from "./socket-options.ts";
 
 /** Fields of tcp's connection beyond its public interface. */
 type TcpConnection = MultiaddrConnection & {

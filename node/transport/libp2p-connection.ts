@@ -8,9 +8,9 @@ import { StreamChannel, type StreamChannelOptions } from "./channel.ts";
 import { socketOf } from "./counted-tcp.ts";
 import type { EarlyOptions } from "./early-streams.ts";
 import { NetworkError } from "./errors.ts";
-import type { Seat } from "./meeting/attend.ts";
-import type { Channel, Connection, HostId, Pace, SocketsBeside, Way } from "./network.ts";
+import type { Channel, Connection, HostId, Pace, Way } from "./network.ts";
 import { PaceMeter } from "./pace.ts";
+import { type Pipeline, pipelineOf } from "./pipeline/pipeline.ts";
 import { watchQueue } from "./queue-watch.ts";
 import { roundTrip } from "./round-trip.ts";
 import { tcpInfo } from "./socket-options.ts";
@@ -35,10 +35,6 @@ export type Libp2pConnectionOptions = {
   closeTimeoutMs: number;
   /** Called when the connection is closed while the peer acknowledges nothing. */
   onStalled?(): void;
-  meetings: {
-    expect(peer: HostId): ReturnType<SocketsBeside["expect"]>;
-    knock(seat: Seat, signal: AbortSignal): Promise<Socket>;
-  };
 };
 
 const ENDED: readonly string[] = ["closed", "aborted", "reset"] satisfies Libp2pStreams["status"][];
@@ -48,6 +44,7 @@ export class Libp2pConnection implements Connection {
 
   readonly #streams: Libp2pStreams;
   readonly #socket: Socket;
+  readonly #pipeline: Pipeline | undefined;
   readonly #options: Libp2pConnectionOptions;
   readonly #channels = new Set<StreamChannel>();
   #closing: Promise<void> | undefined;
@@ -59,6 +56,7 @@ export class Libp2pConnection implements Connection {
     this.peer = streams.remotePeer.toString();
     this.#streams = streams;
     this.#socket = socketOf(streams);
+    this.#pipeline = pipelineOf(this.#socket);
     this.#options = options;
   }
 
@@ -85,18 +83,12 @@ export class Libp2pConnection implements Connection {
     return plainIp(this.#socket.remoteAddress);
   }
 
-  get way(): Way {
-    return wayOf(this.#socket).way;
+  get hasPipeline(): boolean {
+    return this.#pipeline !== undefined;
   }
 
-  get beside(): SocketsBeside | undefined {
-    const { meetings } = this.#options;
-    const [host, port] = [this.remoteIp, this.#socket.remotePort];
-    if (this.way.kind !== "direct" || host === undefined || port === undefined) return undefined;
-    return {
-      expect: () => meetings.expect(this.peer),
-      dial: (ticket, signal) => meetings.knock({ endpoints: [{ host, port }], ticket }, signal),
-    };
+  get way(): Way {
+    return wayOf(this.#socket).way;
   }
 
   async open(protocol: string, signal?: AbortSignal): Promise<Channel> {
@@ -112,7 +104,8 @@ export class Libp2pConnection implements Connection {
    * the stream's first bytes are lost, because no code reads them.
    */
   adopt(stream: Stream): StreamChannel {
-    const channel = new StreamChannel({ stream, peer: this.peer }, this.#options.channel);
+    const flow = this.#pipeline?.claim(Number(stream.id));
+    const channel = new StreamChannel({ stream, peer: this.peer, flow }, this.#options.channel);
     if (stream.status === "open") {
       this.#channels.add(channel);
       stream.addEventListener("close", () => this.#channels.delete(channel));
@@ -166,12 +159,16 @@ export class Libp2pConnection implements Connection {
     return { bytesPerSecond: bytesPerSecondMax };
   }
 
+  linkLimit(): number | undefined {
+    return this.#pipeline?.linkLimit.bytesPerSecond;
+  }
+
   bytesSent(): number {
-    return this.#socket.bytesWritten;
+    return this.#socket.bytesWritten + (this.#pipeline?.tls.bytesSent ?? 0);
   }
 
   bytesReceived(): number {
-    return this.#socket.bytesRead;
+    return this.#socket.bytesRead + (this.#pipeline?.tls.bytesReceived ?? 0);
   }
 
   bytesArrived(): number {

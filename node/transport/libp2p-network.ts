@@ -376,7 +376,6 @@ export class Libp2pNetwork implements KeyedNetwork {
         channel,
         closeTimeoutMs,
         onStalled,
-        meetings: this.meetings,
       });
       if (streams.status === "open") {
         this.#connections.set(streams, connection);

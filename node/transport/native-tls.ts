@@ -5,8 +5,9 @@
  * bytes on the wire are those of any libp2p. With a key ring, both ends first agree on a key (`keyed-admission.ts`)
  * and prove it after the handshake, and the protocol has its own name.
  *
- * With one key, AES-GCM should encrypt at most about 24 million full records of 16 KiB, and OpenSSL never changes a
- * connection's key. So a migration replaces its connections in time (`migration.connectionBytesMax`).
+ * If both ends can, they then go on in a pipeline (`pipeline/`), which encrypts on threads. Otherwise, as with a host of
+ * 0.6.0, they stay in this session. Node never changes its key, so a migration replaces its connections in time
+ * (`migration.connectionBytesMax`).
  */
 
 import type { TLSSocket } from "node:tls";
@@ -29,11 +30,14 @@ import { proveMembership } from "./cluster-proof.ts";
 import { shareSocket, socketOf } from "./counted-tcp.ts";
 import { type KeyRing, singleKey } from "./key-ring.ts";
 import { type AgreedKey, agreeOnKey } from "./keyed-admission.ts";
+import { openssl } from "./pipeline/openssl.ts";
+import { PIPELINE_ALPN, PipelineConnection, startPipeline } from "./pipeline/pipeline-connection.ts";
 import { hostOfCertificate, makeCredentials } from "./tls-certificate.ts";
 import { TlsConnection, takeOver } from "./tls-connection.ts";
 import { ALPN_LIBP2P, type Credentials, handshake } from "./tls-handshake.ts";
 
 const TLS_PROTOCOL = "/tls/1.0.0";
+const YAMUX_PROTOCOL = "/yamux/1.0.0";
 const CLUSTER_TLS_PROTOCOL = "/sojourn/tls/1.0.0";
 
 export type NativeTlsComponents = { privateKey: PrivateKey; upgrader: Upgrader };
@@ -46,6 +50,8 @@ export type NativeTlsOptions = {
    * refused.
    */
   clusterSecret?: Uint8Array;
+  /** Only the channels of `Libp2pConnection` can use a pipeline. */
+  offersPipeline?: boolean;
   /** Makes this process's certificate and its private key. Tests may replace it. */
   credentials?: (privateKey: PrivateKey) => Promise<Credentials>;
 };
@@ -65,6 +71,7 @@ class NativeTls implements ConnectionEncrypter {
   readonly #components: NativeTlsComponents;
   readonly #keys: KeyRing | undefined;
   readonly #self: PeerId;
+  readonly #offersPipeline: boolean;
   readonly #certify: (privateKey: PrivateKey) => Promise<Credentials>;
   /**
    * The certificate of this process, used for all connections. The specification asks for no more, and making a
@@ -79,6 +86,7 @@ class NativeTls implements ConnectionEncrypter {
     this.#components = components;
     this.#self = peerIdFromPrivateKey(components.privateKey);
     this.#certify = credentials;
+    this.#offersPipeline = options.offersPipeline ?? false;
   }
 
   secureInbound(stream: MessageStream, options?: SecureConnectionOptions): Promise<SecuredConnection> {
@@ -111,15 +119,20 @@ class NativeTls implements ConnectionEncrypter {
       tls = await handshake(socket, { role, credentials, muxers: [...muxers.keys()], signal });
       const remotePeer = await this.#verified(tls, options?.remotePeer);
       const streamMuxer = chosenMuxer(tls, muxers);
-      if (agreed !== undefined) await this.#prove(tls, { agreed, role, remotePeer, signal });
+      const first = tls;
+      const prove = async (): Promise<void> =>
+        agreed && this.#prove(first, { agreed, role, remotePeer, signal });
+      const hasPipeline = tls.alpnProtocol === PIPELINE_ALPN;
+      const pipeline = hasPipeline ? await startPipeline(tls, { socket, role, prove, signal }) : undefined;
+      if (!hasPipeline) await prove();
       signal?.throwIfAborted();
       if (tls.destroyed || raw.status !== "open")
         throw new Error("the connection was closed during the handshake");
-      const connection = new TlsConnection(raw, tls);
+      const connection = pipeline ? new PipelineConnection(raw, tls, pipeline) : new TlsConnection(raw, tls);
       shareSocket(connection, raw);
       // Resume the socket: it has been paused since the handshake, and attaching a listener does not resume
       // it.
-      tls.resume();
+      if (!hasPipeline) tls.resume();
       return { connection, remotePeer, ...(streamMuxer === undefined ? {} : { streamMuxer }) };
     } catch (error) {
       tls?.destroy();
@@ -157,7 +170,10 @@ class NativeTls implements ConnectionEncrypter {
   }
 
   #muxers(): ReadonlyMap<string, StreamMuxerFactory> {
-    return this.#components.upgrader.getStreamMuxers();
+    const muxers = this.#components.upgrader.getStreamMuxers();
+    const yamux = muxers.get(YAMUX_PROTOCOL);
+    if (yamux === undefined || !this.#offersPipeline || openssl() === undefined) return muxers;
+    return new Map([[PIPELINE_ALPN, yamux], ...muxers]);
   }
 }
 

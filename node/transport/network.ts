@@ -6,7 +6,6 @@
  * wait rejects with its signal's reason.
  */
 
-import type { Socket } from "node:net";
 import { toError } from "../../protocol/errors.ts";
 
 export type HostId = string;
@@ -14,11 +13,14 @@ export type HostId = string;
 export interface Channel {
   readonly peer: HostId;
   readonly protocol: string;
+  /** See `Connection.hasPipeline`. */
+  readonly hasPipeline?: boolean;
   /**
    * Sends a frame, after waiting while the transport is full. Rejects when the channel is closed or lost.
    *
    * The parts of a frame are sent one after the other without being copied together. They must not change afterwards,
-   * because they may still be in a queue when `send` resolves. Concurrent sends keep the order of their calls; each
+   * because they may still be in a queue when `send` resolves. Only a buffer of `bulk-buffers.ts` may be recycled then.
+   * Concurrent sends keep the order of their calls; each
    * waiting caller holds one frame in memory. A send that is aborted while it waits may still arrive.
    */
   send(frame: Uint8Array | readonly Uint8Array[], signal?: AbortSignal): Promise<void>;
@@ -59,14 +61,6 @@ export type Pace = {
  */
 export type Way = { kind: "direct" } | { kind: "punched" } | { kind: "relayed"; relay: HostId };
 
-/** Opens extra TCP sockets to a connection's peer. They are neither encrypted nor authenticated. */
-export type SocketsBeside = {
-  /** On the accepting host: issues a ticket that admits one socket, for a few seconds. */
-  expect(): { ticket: string; socket: Promise<Socket> };
-  /** On the dialling host: opens a socket to the same address, and presents the ticket. */
-  dial(ticket: string, signal: AbortSignal): Promise<Socket>;
-};
-
 /** A connection with one other host, which carries any number of channels. */
 export interface Connection {
   readonly peer: HostId;
@@ -75,8 +69,8 @@ export interface Connection {
   readonly remoteIp?: string | undefined;
   /** If this is absent, the connection is direct. If it is relayed, `remoteIp` is the relay's. */
   readonly way?: Way;
-  /** Opens extra unencrypted sockets to the peer. Only on direct TCP connections. */
-  readonly beside?: SocketsBeside | undefined;
+  /** Whether the frames travel in a pipeline (`pipeline/`). The peer then is newer than 0.6.0. */
+  readonly hasPipeline?: boolean;
   open(protocol: string, signal?: AbortSignal): Promise<Channel>;
   /**
    * Like `open`, but does not wait for the peer, which saves a round trip. If the peer does not speak the protocol, the
@@ -104,6 +98,8 @@ export interface Connection {
    * connection on which little was sent does not count as slow.
    */
   pace(): Pace | undefined;
+  /** Returns the link's bytes per second, if the link has lately held this host's data back. Only a pipeline knows that. */
+  linkLimit?(): number | undefined;
   /** Bytes written to the socket, including handshake and framing. Still readable after the connection ends. */
   bytesSent(): number;
   bytesReceived(): number;

@@ -6,6 +6,7 @@ import { systemCalls } from "../system/libc.ts";
 
 const SOL_SOCKET = 1;
 const SO_PRIORITY = 12;
+const SO_RCVLOWAT = 18;
 const SO_SNDBUFFORCE = 32;
 const SO_MAX_PACING_RATE = 47;
 const IPPROTO_IP = 0;
@@ -35,8 +36,16 @@ const BYTES_ACKED_OFFSET = 120;
 const MIN_RTT_OFFSET = 148;
 const DELIVERY_RATE_OFFSET = 160;
 const BUSY_TIME_OFFSET = 168;
+const HELD_BY_PEER_OFFSET = 176;
 const INFO_BYTES = 256;
 const NAME_BYTES = 16;
+
+const FIONREAD = 0x541b;
+/**
+ * The kernel buffers at most this many unsent bytes for a socket. Without a limit it buffers megabytes, and on a slow
+ * link a ping or a guest's read would wait for seconds behind them.
+ */
+export const UNSENT_BYTES_MAX = 128 << 10;
 
 const [AF_INET, AF_INET6] = [2, 10];
 /** SOCK_STREAM, SOCK_CLOEXEC and SOCK_NONBLOCK. */
@@ -48,6 +57,7 @@ type SocketCalls = {
   open(domain: number, type: number, protocol: number): number;
   get(fd: number, level: number, name: number, value: Buffer, length: Uint32Array): number;
   set(fd: number, level: number, name: number, value: Buffer, length: number): number;
+  ask(fd: number, request: number, answer: Int32Array): number;
 };
 
 /** Measurements of the kernel for one connection. */
@@ -70,6 +80,8 @@ export type TcpInfo = {
   isRateAtLeast: boolean;
   /** Total time during which the socket had unacknowledged data. Absent before Linux 4.10. */
   busyMs?: number;
+  /** The part of `busyMs` in which the peer's window was closed. */
+  heldByPeerMs?: number;
 };
 
 /** For relayed sockets: the round trip from the relay to the peer, in microseconds. */
@@ -94,8 +106,9 @@ export function tcpInfo(socket: Socket): TcpInfo | undefined {
     timeouts: info[TIMEOUTS_OFFSET]!,
     isRateAtLeast: (info[FLAGS_OFFSET]! & DELIVERY_RATE_APP_LIMITED) !== 0,
     deliveryRate: hasRate ? Number(info.readBigUInt64LE(DELIVERY_RATE_OFFSET)) : undefined,
-    ...(info.length >= BUSY_TIME_OFFSET + 8 && {
+    ...(info.length >= HELD_BY_PEER_OFFSET + 8 && {
       busyMs: Number(info.readBigUInt64LE(BUSY_TIME_OFFSET)) / 1000,
+      heldByPeerMs: Number(info.readBigUInt64LE(HELD_BY_PEER_OFFSET)) / 1000,
     }),
   };
 }
@@ -113,6 +126,18 @@ export function setCongestionControl(socket: Socket, name: string): boolean {
 /** Limits the unsent bytes that the kernel buffers for the socket. An urgent message cannot overtake them. */
 export function setUnsentMax(socket: Socket, bytes: number): void {
   setNumber(socket, { level: IPPROTO_TCP, name: TCP_NOTSENT_LOWAT, value: bytes });
+}
+
+/** Lets the socket count as readable only when this many bytes have arrived, or the connection has ended. */
+export function setWakingBytes(socket: Socket, bytes: number): void {
+  setNumber(socket, { level: SOL_SOCKET, name: SO_RCVLOWAT, value: bytes });
+}
+
+/** Returns how many received bytes wait in the kernel. */
+export function unreadBytes(socket: Socket): number {
+  const bytes = new Int32Array(1);
+  socketCalls()?.ask(descriptorOf(socket), FIONREAD, bytes);
+  return bytes[0]!;
 }
 
 /**
@@ -180,4 +205,5 @@ const socketCalls = systemCalls<SocketCalls>((libc) => ({
   open: libc.func("int socket(int domain, int type, int protocol)"),
   get: libc.func("int getsockopt(int fd, int level, int name, void *value, uint32_t *length)"),
   set: libc.func("int setsockopt(int fd, int level, int name, const void *value, uint32_t length)"),
+  ask: libc.func("int ioctl(int fd, unsigned long request, void *answer)"),
 }));

@@ -45,13 +45,7 @@ export class TlsConnection extends AbstractMultiaddrConnection {
   #leaving = false;
 
   constructor(raw: AbstractMultiaddrConnection, tls: TLSSocket) {
-    super({
-      log: raw.log.newScope("native-tls"),
-      direction: raw.direction,
-      remoteAddr: raw.remoteAddr,
-      inactivityTimeout: raw.inactivityTimeout,
-      maxReadBufferLength: raw.maxReadBufferLength,
-    });
+    super(settingsOf(raw));
     this.#raw = raw;
     this.#tls = tls;
     const reading = new TlsReading(tls, (bytes) => {
@@ -69,7 +63,7 @@ export class TlsConnection extends AbstractMultiaddrConnection {
     };
     tls.once("end", ended);
     tls.once("close", ended);
-    this.#takePlaceOf(raw);
+    takePlaceOf(raw, this, () => void tls.destroy());
   }
 
   override async close(options?: AbortOptions): Promise<void> {
@@ -112,19 +106,38 @@ export class TlsConnection extends AbstractMultiaddrConnection {
   override sendResume(): void {
     this.#tls.resume();
   }
+}
 
-  #takePlaceOf(raw: AbstractMultiaddrConnection): void {
-    raw.sendReset = () => void this.#tls.destroy();
-    raw.sendClose = (options) => this.close(options);
-    raw.sendData = () => {
-      throw new Error("the TCP connection cannot be used directly once TLS has started");
-    };
-    raw.sendPause = () => {};
-    raw.sendResume = () => {};
-    raw.addEventListener("close", ({ error, local }) => {
-      if (error === undefined) this.onTransportClosed();
-      else if (local === true) this.abort(error);
-      else if (this.status === "open" || this.status === "closing") this.onRemoteReset();
-    });
-  }
+/** Returns the settings for an encrypted connection on top of `raw`. */
+export function settingsOf(
+  raw: AbstractMultiaddrConnection,
+): ConstructorParameters<typeof AbstractMultiaddrConnection>[0] {
+  const { direction, remoteAddr, inactivityTimeout, maxReadBufferLength } = raw;
+  return {
+    log: raw.log.newScope("native-tls"),
+    direction,
+    remoteAddr,
+    inactivityTimeout,
+    maxReadBufferLength,
+  };
+}
+
+/** Makes the end of `raw` go through `secured`. `destroy` closes the socket at once. */
+export function takePlaceOf(
+  raw: AbstractMultiaddrConnection,
+  secured: AbstractMultiaddrConnection,
+  destroy: () => void,
+): void {
+  raw.sendReset = destroy;
+  raw.sendClose = (options) => secured.close(options);
+  raw.sendData = () => {
+    throw new Error("the TCP connection cannot be used directly once TLS has started");
+  };
+  raw.sendPause = () => {};
+  raw.sendResume = () => {};
+  raw.addEventListener("close", ({ error, local }) => {
+    if (error === undefined) secured.onTransportClosed();
+    else if (local === true) secured.abort(error);
+    else if (secured.status === "open" || secured.status === "closing") secured.onRemoteReset();
+  });
 }

@@ -33,7 +33,10 @@ export type PointKeeperMessage =
    * Messages shared with migrations. In `accept`, the field `session` names the replica's state (§22.2), so that the
    * sender notices if another host or program has changed the replica.
    */
-  | Extract<DestinationMessage, { type: "accept" | "abilities" | "refuse" | "hashes" | "stored" | "failed" }>
+  | Extract<
+      DestinationMessage,
+      { type: "accept" | "abilities" | "refuse" | "hashes" | "stored" | "stored-batch" | "failed" }
+    >
   /**
    * Sent before `accept`: the replica equals the recovery point `since`, except perhaps in `blocks`.
    * `isTight` is true if `blocks` has only blocks that were written after that point.

@@ -56,6 +56,7 @@ const KEEPER_BODIES: MessageBodies<PointKeeperMessage> = {
   refuse: DESTINATION_BODIES.refuse,
   hashes: DESTINATION_BODIES.hashes,
   stored: DESTINATION_BODIES.stored,
+  "stored-batch": DESTINATION_BODIES["stored-batch"],
   failed: DESTINATION_BODIES.failed,
   whole: { number: 0x0301, write: () => undefined, read: () => ({ type: "whole" }) },
   "own-blocks": {

@@ -1,7 +1,12 @@
 /** How the messages of a destination are written and read, in the order of `messages.ts`. */
 
 import { assert } from "../errors.ts";
-import { BLOCKS_PER_MESSAGE_MAX, DIGEST_SIZE_BYTES, DIGESTS_PER_MESSAGE_MAX } from "../limits.ts";
+import {
+  BLOCKS_PER_MESSAGE_MAX,
+  DIGEST_SIZE_BYTES,
+  DIGESTS_PER_MESSAGE_MAX,
+  STORED_TICKETS_MAX,
+} from "../limits.ts";
 import type { CopyAtDestination, DestinationMessage } from "../messages.ts";
 import type { FieldReader, FieldWriter } from "./fields.ts";
 import { PAGE_TAGS_BODY } from "./kept-memory-bodies.ts";
@@ -68,6 +73,18 @@ export const DESTINATION_BODIES: MessageBodies<DestinationMessage> = {
         type: "abilities",
         names: Array.from({ length: count }, () => from.name("names", CODE_LENGTH_MAX)),
       };
+    },
+  },
+  "stored-batch": {
+    number: 0x0150,
+    write({ tickets }, to) {
+      to.integer(tickets.length);
+      for (const ticket of tickets) to.integer(ticket);
+      return undefined;
+    },
+    read(from) {
+      const length = from.integer("tickets", { min: 1, max: STORED_TICKETS_MAX });
+      return { type: "stored-batch", tickets: Array.from({ length }, () => from.integer("tickets")) };
     },
   },
   "copy-point": {

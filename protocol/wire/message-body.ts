@@ -21,8 +21,6 @@ export type MessageBody<M extends TypedMessage> = {
   /** Writes the fields of a message. If it returns bytes, they are sent after the fields, without a copy. */
   write(message: M, to: FieldWriter): Uint8Array | undefined;
   read(from: FieldReader): M;
-  /** Present if the message may be wide (PROTOCOL.md §2.11). Like `read`, with the larger limits. */
-  readWide?(from: FieldReader): M;
 };
 
 /** The encoder and decoder of each message type. A missing type is a compile error. */

@@ -11,8 +11,6 @@ import {
   NAME_LENGTH_MAX,
   VBD_SIZE_BYTES_MAX,
   VBDS_MAX,
-  WIDE_BLOCKS_MAX,
-  WIDE_DATA_SIZE_MAX,
 } from "../limits.ts";
 import type {
   BlocksPurpose,
@@ -58,7 +56,7 @@ const LOG_ENTRIES_MAX = 1024;
 /** At most this many hosts may keep a replica (a complete older copy) of one VM. */
 export const REPLICAS_MAX = 1024;
 
-const WIDE_LIMITS = { runsMax: WIDE_BLOCKS_MAX, blocksMax: WIDE_BLOCKS_MAX };
+const RUNS_LIMITS = { runsMax: BLOCKS_PER_MESSAGE_MAX, blocksMax: BLOCKS_PER_MESSAGE_MAX };
 const BLOCKS_PURPOSE = { precopy: 1, push: 2, pull: 3 } as const satisfies Record<BlocksPurpose, number>;
 
 const RUNG = { bitmaps: 1, hashes: 2, allocated: 3, everything: 4 } as const satisfies Record<
@@ -128,7 +126,6 @@ export const SOURCE_BODIES: MessageBodies<SourceMessage> = {
       return data;
     },
     read: readBlocks,
-    readWide: (from) => readBlocks(from, WIDE_BLOCKS_MAX),
   },
   "memory-begin": plainBody("memory-begin", 0x0005, { attempt: FIELD.integer }),
   "memory-open": plainBody("memory-open", 0x0006, {
@@ -140,12 +137,11 @@ export const SOURCE_BODIES: MessageBodies<SourceMessage> = {
     number: 0x0007,
     isBulk: true,
     write({ offset, data }, to) {
-      assert(data.length <= WIDE_DATA_SIZE_MAX, "a chunk of memory over its limit");
+      assert(data.length <= LONG_CHUNK_SIZE_MAX, "a chunk of memory over its limit");
       to.integer(offset);
       return data;
     },
-    read: (from) => readMemory(from, LONG_CHUNK_SIZE_MAX),
-    readWide: (from) => readMemory(from, WIDE_DATA_SIZE_MAX),
+    read: readMemory,
   },
   log: {
     number: 0x0008,
@@ -188,6 +184,7 @@ export const SOURCE_BODIES: MessageBodies<SourceMessage> = {
   finished: plainBody("finished", 0x000c, { migration: FIELD.id }),
   packed: {
     number: 0x000e,
+    isBulk: true,
     write({ sizeBytes, data }, to) {
       assert(sizeBytes <= FRAME_BODY_SIZE_MAX && data.length > 0, "a frame too large to be packed");
       to.integer(sizeBytes);
@@ -312,37 +309,33 @@ function writeBlocksHead({ ticket, purpose, vbd, runs, zeroes }: BlocksHead, to:
   to.integer(ticket);
   to.member(purpose, BLOCKS_PURPOSE);
   to.integer(vbd);
-  to.runs(runs, WIDE_LIMITS);
-  to.runs(zeroes, WIDE_LIMITS);
+  to.runs(runs, RUNS_LIMITS);
+  to.runs(zeroes, RUNS_LIMITS);
 }
 
-function readBlocksHead(
-  from: FieldReader,
-  precopyMax = BLOCKS_PER_MESSAGE_MAX,
-): BlocksHead & { shape: VbdShape } {
+function readBlocksHead(from: FieldReader): BlocksHead & { shape: VbdShape } {
   const ticket = from.integer("ticket");
   const purpose = from.member("purpose", BLOCKS_PURPOSE);
   const { index: vbd, shape } = from.vbd();
-  const blocksMax = purpose === "precopy" ? precopyMax : BLOCKS_PER_MESSAGE_MAX;
-  const limits = { runsMax: blocksMax, blocksMax };
-  const runs = from.runs("runs", shape, limits);
-  const zeroes = from.runs("zeroes", shape, limits);
+  const runs = from.runs("runs", shape, RUNS_LIMITS);
+  const zeroes = from.runs("zeroes", shape, RUNS_LIMITS);
   const blocks = blocksOf(runs) + blocksOf(zeroes);
-  if (blocks === 0 || blocks > blocksMax) throw from.wrong("runs", `a message cannot have ${blocks} blocks`);
+  if (blocks === 0 || blocks > BLOCKS_PER_MESSAGE_MAX)
+    throw from.wrong("runs", `a message cannot have ${blocks} blocks`);
   if (overlap(runs, zeroes)) throw from.wrong("zeroes", "a block is sent both as data and as zeroes");
   return { ticket, purpose, vbd, runs, zeroes, shape };
 }
 
-function readMemory(from: FieldReader, bytesMax: number): Extract<SourceMessage, { type: "memory" }> {
+function readMemory(from: FieldReader): Extract<SourceMessage, { type: "memory" }> {
   const offset = from.integer("offset");
-  const data = from.rest("data", { min: 0, max: bytesMax });
+  const data = from.rest("data", { min: 0, max: LONG_CHUNK_SIZE_MAX });
   if (!Number.isSafeInteger(offset + data.length))
     throw from.wrong("offset", "the offset is too large for a memory stream");
   return { type: "memory", offset, data };
 }
 
-function readBlocks(from: FieldReader, precopyMax?: number): Extract<SourceMessage, { type: "blocks" }> {
-  const { shape, ...head } = readBlocksHead(from, precopyMax);
+function readBlocks(from: FieldReader): Extract<SourceMessage, { type: "blocks" }> {
+  const { shape, ...head } = readBlocksHead(from);
   const length = dataLengthOf(head.runs, shape);
   return { type: "blocks", ...head, data: from.rest("data", { min: length, max: length }) };
 }

@@ -28,7 +28,7 @@ const summedWords = new DataView(summed.buffer);
 /**
  * Returns the bytes of a frame that its sparse checksum covers: type and flags (`head`), the body's length, and the
  * body's first `WHOLE_BYTES`. A longer body also gives one word every `STEP_BYTES`, aligned so that its last word is
- * included. A wide body gives none, because its lane sums every byte.
+ * included.
  *
  * `parts` are the body, split in any way. The next call overwrites the result.
  */

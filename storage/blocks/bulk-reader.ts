@@ -17,7 +17,7 @@ import { StorageError, storageErrorOf } from "../errors.ts";
 import type { DiskThreads } from "../files/disk-threads.ts";
 import { type LinuxCalls, linuxCalls } from "../files/linux.ts";
 import type { Completion } from "./block-store.ts";
-import { isForThread } from "./lane-buffers.ts";
+import { isForThread } from "./bulk-buffers.ts";
 
 /**
  * After a read of at least this length, the pages that it loaded are removed from the page cache. Pages of shorter

@@ -6,7 +6,7 @@
 import { constants, type FileHandle, open } from "node:fs/promises";
 import { BLOCK_SIZE_BYTES, blockCountOf } from "../../protocol/units.ts";
 import { StorageError, storageErrorOf } from "../errors.ts";
-import { alignedBuffer } from "../files/aligned-buffer.ts";
+import { alignedBuffer, isAligned } from "../files/aligned-buffer.ts";
 import { type DiskThreads, threadsOfOpen } from "../files/disk-threads.ts";
 
 const PIECE_BYTES = 1 << 20;
@@ -38,6 +38,8 @@ export class DirectReader {
 
   /** Fills `target`. Neither it nor `offset` has to be aligned. */
   async read(offset: number, target: Uint8Array): Promise<void> {
+    // Aligned blocks need no copy, unless the file ends within them.
+    if (isAligned(offset, target) && (await this.#fill(offset, target)) === target.length) return;
     const buffer = this.#spareBuffers.pop() ?? alignedBuffer(PIECE_BYTES);
     for (let done = 0; done < target.length; ) {
       const skipped = (offset + done) % BLOCK_SIZE_BYTES;

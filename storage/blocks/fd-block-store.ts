@@ -1,17 +1,19 @@
 /**
- * The common base of files and block devices: a file descriptor, used through the page cache.
+ * The common base of files and block devices: a file descriptor, used through the page cache. Only long runs of bulk
+ * data (bulk-buffers.ts) use direct I/O, which copies nothing and allocates no page.
  *
  * A read of cached data completes within the call. In the daemon, any other read waits for the disk on a thread.
  *
  * Linux cannot tell beforehand whether a write will wait. So all writes to an external disk (disk-threads.ts) run on
  * threads. They keep the order that synchronous calls would have: a read, write or flush begins after the earlier writes
- * to its range. Elsewhere only long writes get a thread: zeroes, and a lane's buffers (lane-buffers.ts).
+ * to its range. Elsewhere only long writes get a thread: zeroes, and bulk data.
  */
 
-import { close, closeSync, open, write } from "node:fs";
+import { close, closeSync, constants, open, write } from "node:fs";
 import { setImmediate } from "node:timers/promises";
 import { promisify } from "node:util";
 import { isDiskFull, StorageError, storageErrorOf } from "../errors.ts";
+import { isAligned } from "../files/aligned-buffer.ts";
 import { fdatasyncLater, readFully, writeFully } from "../files/byte-file.ts";
 import { type DiskThreads, hasHome, threadsOfOpen } from "../files/disk-threads.ts";
 import { fileIdOf } from "../files/held-file.ts";
@@ -20,8 +22,8 @@ import { sizeOfDescriptor } from "../files/path-size.ts";
 import { SharedSync } from "../files/shared-sync.ts";
 import { Turns } from "../turns.ts";
 import { type BlockStore, type Completion, checkRange } from "./block-store.ts";
+import { isForThread } from "./bulk-buffers.ts";
 import { BulkReader, LONG_BYTES, type OpenFile, readFullyLater } from "./bulk-reader.ts";
-import { isForThread } from "./lane-buffers.ts";
 import { ReadOrder } from "./read-order.ts";
 import { WriteOrder } from "./write-order.ts";
 
@@ -68,6 +70,8 @@ export abstract class FdBlockStore implements BlockStore {
   readonly #threadReads = new ReadOrder();
   /** See `#readingFd`. */
   #secondFd: Promise<number | undefined> | undefined;
+  #directFd: Promise<number | undefined> | undefined;
+  #triesDirect = true;
   #dropped: Promise<void> = Promise.resolve();
   /** Set at the first read. `reader` is undefined if the system does not support a `BulkReader` for this file. */
   #bulk: { reader: BulkReader | undefined } | undefined;
@@ -143,6 +147,8 @@ export abstract class FdBlockStore implements BlockStore {
   write(offset: number, data: Uint8Array): Completion {
     checkRange(offset, data.length, this.sizeBytes);
     const fd = this.writableFd("write");
+    if (this.#suitsDirectIo(offset, data))
+      return this.#order.run(offset, data.length, () => this.#writeDirectly(offset, data), true);
     if (this.mustWait(offset, data.length) || isForThread(data))
       return this.inOrder(offset, data.length, () => this.writeBytes(offset, data));
     writeFully(fd, offset, data);
@@ -243,7 +249,7 @@ export abstract class FdBlockStore implements BlockStore {
 
   /** Call this within `inOrder`. */
   protected async writeBytes(offset: number, data: Uint8Array): Promise<void> {
-    if (isForThread(data)) await this.#threadWrites.run(() => this.#writeFromLane(offset, data));
+    if (isForThread(data)) await this.#threadWrites.run(() => this.#writeBulk(offset, data));
     else if (!this.threads.isExternal) writeFully(this.#file.fd, offset, data);
     else if (data.length < LONG_BYTES) await this.#writeLater(offset, data);
     else await this.#threadWrites.run(() => this.#writeLater(offset, data));
@@ -276,10 +282,10 @@ export abstract class FdBlockStore implements BlockStore {
 
   #read(offset: number, target: Uint8Array, purpose: "bulk" | undefined): Completion {
     if (target.length === 0) return;
+    if (this.#suitsDirectIo(offset, target) && !this.#bulkReader()!.isCached(offset, target.length))
+      return this.#readDirectly(offset, target);
     if (isForThread(target))
-      return this.#threadReads.run({ offset, length: target.length }, () =>
-        this.#readForLane(offset, target),
-      );
+      return this.#threadReads.run({ offset, length: target.length }, () => this.#readBulk(offset, target));
     // A command has no guests to keep waiting.
     const reader = purpose === "bulk" || hasHome() ? this.#bulkReader() : undefined;
     if (reader !== undefined && purpose === "bulk") return reader.read(offset, target);
@@ -290,12 +296,42 @@ export abstract class FdBlockStore implements BlockStore {
     if (count < target.length) return this.readBytes(offset + count, target.subarray(count), purpose);
   }
 
+  /** A file server has no `BulkReader`. Without its cache, each read and write would wait for a round trip. */
+  #suitsDirectIo(offset: number, bytes: Uint8Array): boolean {
+    if (!this.#triesDirect || bytes.length < LONG_BYTES || !isForThread(bytes)) return false;
+    return isAligned(offset, bytes) && this.#bulkReader() !== undefined;
+  }
+
+  async #readDirectly(offset: number, target: Uint8Array): Promise<void> {
+    if (!(await this.#movedDirectly("read", offset, target))) await this.#readBulk(offset, target);
+  }
+
+  async #writeDirectly(offset: number, data: Uint8Array): Promise<void> {
+    if (!(await this.#movedDirectly("write", offset, data))) await this.writeBytes(offset, data);
+  }
+
+  /** On false, the caller falls back to the page cache, which also reports an error such as a full disk. */
+  async #movedDirectly(operation: "read" | "write", offset: number, bytes: Uint8Array): Promise<boolean> {
+    const flags = constants.O_DIRECT | (this.#readOnly ? constants.O_RDONLY : constants.O_RDWR);
+    const path = `/proc/self/fd/${this.#file.fd}`;
+    this.#directFd ??= this.threads.run(() => openOnThread(path, flags)).catch(() => undefined);
+    const fd = await this.#directFd;
+    let count = -1;
+    if (fd !== undefined) {
+      const call = () => linuxCalls()!.uncachedLater(operation, { fd, isDirect: true }, offset, bytes);
+      count = await (operation === "read" ? this.threads.bulk(call) : this.threads.write(call, "bulk"));
+    }
+    if (count === -1) this.#triesDirect = false;
+    return count === bytes.length;
+  }
+
   /** Tries to read or write without filling the page cache. On false, the caller falls back to normal I/O. */
   async #movedUncached(operation: "read" | "write", offset: number, bytes: Uint8Array): Promise<boolean> {
     const calls = this.#triesUncached ? linuxCalls() : undefined;
     if (calls === undefined) return false;
     const fd = operation === "read" ? await this.#readingFd() : this.#file.fd;
-    const call = (): Promise<number> => calls.uncachedLater(operation, fd, offset, bytes);
+    const call = (): Promise<number> =>
+      calls.uncachedLater(operation, { fd, isDirect: false }, offset, bytes);
     const count = await (operation === "read" ? this.threads.bulk(call) : this.threads.write(call, "bulk"));
     if (count === -1) this.#triesUncached = false;
     return count === bytes.length;
@@ -311,13 +347,13 @@ export abstract class FdBlockStore implements BlockStore {
     return (await this.#secondFd) ?? fd;
   }
 
-  async #readForLane(offset: number, target: Uint8Array): Promise<void> {
+  async #readBulk(offset: number, target: Uint8Array): Promise<void> {
     if (await this.#movedUncached("read", offset, target)) return;
     const reader = this.#bulkReader();
     await (reader === undefined ? this.readBytes(offset, target, "bulk") : reader.read(offset, target));
   }
 
-  async #writeFromLane(offset: number, data: Uint8Array): Promise<void> {
+  async #writeBulk(offset: number, data: Uint8Array): Promise<void> {
     // Short ranges stay in the cache: the guest has probably just written them, and will use them again.
     if (data.length >= LONG_BYTES && (await this.#movedUncached("write", offset, data))) return;
     await this.#writeLater(offset, data, "bulk");
@@ -342,7 +378,7 @@ export abstract class FdBlockStore implements BlockStore {
   async #close(): Promise<void> {
     await this.#settled();
     await this.#sync.idle();
-    for (const fd of [await this.#secondFd, this.#file.fd]) {
+    for (const fd of [await this.#secondFd, await this.#directFd, this.#file.fd]) {
       if (fd === undefined) continue;
       // NFS and devices write their cached data back when they are closed.
       if (this.threads.isExternal) await this.threads.run(() => closeOnThread(fd));

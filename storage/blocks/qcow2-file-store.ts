@@ -12,8 +12,8 @@ import { promisify } from "node:util";
 import { StorageError } from "../errors.ts";
 import { openFile } from "../files/byte-file.ts";
 import { type Completion, checkRange } from "./block-store.ts";
+import { disown } from "./bulk-buffers.ts";
 import { FileBlockStore } from "./file-block-store.ts";
-import { disown } from "./lane-buffers.ts";
 import { layerIn } from "./qcow2-backing.ts";
 import { HEAD_BYTES, headOf, otherFileIn } from "./qcow2-layout.ts";
 

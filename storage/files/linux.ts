@@ -83,10 +83,15 @@ export interface LinuxCalls {
    */
   readCached(fd: number, offset: number, target: Uint8Array): number | undefined;
   /**
-   * Reads or writes on a thread, through the page cache, but leaves no new pages in it. Returns the number of bytes, or
-   * -1 for any error. Needs Linux 6.14, and not every file system can do it.
+   * Reads or writes on a thread, and leaves no new pages in the page cache. Returns the number of bytes, or -1 for any
+   * error. Unless `fd` is open for direct I/O, this needs Linux 6.14, and not every file system can do it.
    */
-  uncachedLater(operation: "read" | "write", fd: number, offset: number, bytes: Uint8Array): Promise<number>;
+  uncachedLater(
+    operation: "read" | "write",
+    file: { fd: number; isDirect: boolean },
+    offset: number,
+    bytes: Uint8Array,
+  ): Promise<number>;
   /**
    * Returns a byte for each page of the range: 1 if the page is in the page cache, else 0. `offset` must be
    * page-aligned. Undefined if the kernel refuses the query. For a file that this process may not write to, the kernel
@@ -229,13 +234,14 @@ function cacheCalls(
       const { EOPNOTSUPP, EINVAL, ENOSYS } = constants.errno;
       return [EOPNOTSUPP, EINVAL, ENOSYS].includes(koffi.errno()) ? undefined : 0;
     },
-    uncachedLater: (operation, fd, offset, bytes) =>
+    uncachedLater: (operation, { fd, isDirect }, offset, bytes) =>
       new Promise((resolve) => {
         const memory = { bytes, vector: new BigUint64Array(new ArrayBuffer(16)) };
         memory.vector.set([koffi.address(bytes), BigInt(bytes.length)]);
         inCalls.add(memory);
         const call = operation === "read" ? preadv2 : pwritev2;
-        call.async(fd, memory.vector, 1, offset, RWF_DONTCACHE, (error: unknown, count: number | bigint) => {
+        const flags = isDirect ? 0 : RWF_DONTCACHE;
+        call.async(fd, memory.vector, 1, offset, flags, (error: unknown, count: number | bigint) => {
           inCalls.delete(memory);
           resolve(error ? -1 : Number(count));
         });

@@ -15,7 +15,6 @@ import {
   checkRange,
   type Extent,
 } from "../blocks/block-store.ts";
-import { laneSumsOf } from "../blocks/lane-buffers.ts";
 import { runsIn, withData } from "../blocks/replaced-blocks.ts";
 import { readAround } from "../blocks/unreadable.ts";
 import { StorageError } from "../errors.ts";
@@ -91,7 +90,7 @@ export class SummedStore<Store extends BlockStore = BlockStore> implements Block
     return this.#change(offset, data.length, issue, ({ start, count }) => {
       const at = start * BLOCK_SIZE_BYTES - offset;
       const blocks = data.subarray(at, at + count * BLOCK_SIZE_BYTES);
-      this.sums.set(start, laneSumsOf(blocks) ?? sumsOf(blocks));
+      this.sums.set(start, sumsOf(blocks));
     });
   }
 

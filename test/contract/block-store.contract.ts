@@ -3,7 +3,7 @@
 import { afterEach, beforeEach, describe, expect, it } from "vitest";
 import { BLOCK_SIZE_BYTES } from "../../protocol/units.ts";
 import type { BlockStore } from "../../storage/blocks/block-store.ts";
-import { takeBuffer } from "../../storage/blocks/lane-buffers.ts";
+import { takeBuffer } from "../../storage/blocks/bulk-buffers.ts";
 import * as fc from "../properties.ts";
 
 /** This size is not a multiple of the block size or the sector size, so the last block is short. */
@@ -40,7 +40,7 @@ export function blockStoreContract(name: string, factory: BlockStoreFactory): vo
       expectSameBytes(await bytesOf(store), expected);
     });
 
-    it("a lane's buffer, which files use on a thread, is written and read like any other", async () => {
+    it("a bulk buffer, which files use on a thread, is written and read like any other", async () => {
       const expected = pattern(SIZE_BYTES, 1);
       const data = takeBuffer(SIZE_BYTES);
       data.set(expected);

@@ -27,16 +27,6 @@ describe("block sender", () => {
     expect(shipments.map((shipment) => blocksOf([shipment]))).toEqual([[1, 2], [3, 9], [10]]);
   });
 
-  it("the wide messages of a long run are aligned, from the second one on", () => {
-    const sender = new BlockSender([4000], { hotSendsMax: 2 });
-    sender.toSend[0]!.addRange(37, 3000);
-    expect(sender.take(8192, 1024).map(({ runs }) => runs)).toEqual([
-      [{ start: 37, count: 987 }],
-      [{ start: 1024, count: 1024 }],
-      [{ start: 2048, count: 989 }],
-    ]);
-  });
-
   it("the block sender has at most the given number of unacknowledged blocks", () => {
     const sender = senderOf([1, 2, 3, 9]);
     const [shipment] = sender.take(3);

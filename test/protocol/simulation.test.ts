@@ -37,7 +37,7 @@ async function verdictOn(seed: number, how?: WorldOptions): Promise<string | und
 describe("simulated migrations with seeds that once found a bug", () => {
   for (const { seed, what } of FOUND) {
     it(`seed ${seed} passes; it once found this: ${what}`, async () =>
-      expect(await verdictOn(seed, { options: { lanes: 0, tracker: undefined } })).toBeUndefined());
+      expect(await verdictOn(seed, { options: { tracker: undefined } })).toBeUndefined());
   }
 });
 

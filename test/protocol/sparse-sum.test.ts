@@ -115,7 +115,7 @@ describe("a frame with a sparse sum", () => {
   it("is made only of blocks and memory, and decodes to the same message", () => {
     for (const message of Object.values(EXAMPLES).flat()) {
       const [frame] = framesOf(message, true);
-      const isBulk = ["blocks", "memory", "memory-kept"].includes(message.type);
+      const isBulk = ["blocks", "memory", "memory-kept", "packed"].includes(message.type);
       expect(flagsOf(frame!) & SPARSE, message.type).toBe(isBulk ? SPARSE : 0);
       if (isBulk) expect(decode(frame!)).toEqual(decode(framesOf(message, false)[0]!));
       else expect(frame).toEqual(framesOf(message, false)[0]);

@@ -230,6 +230,7 @@ export const EXAMPLES = {
     { type: "hashes", vbd: 1, level: "block", start: 0, digests: bytes(SECOND * DIGEST_SIZE_BYTES) },
   ],
   stored: [{ type: "stored", ticket: 127 }],
+  "stored-batch": [{ type: "stored-batch", tickets: [127, 129, 128] }],
   lacking: [
     {
       type: "lacking",

@@ -3,7 +3,7 @@ import { describe, expect, it } from "vitest";
 import { BlockBitmap } from "../../protocol/block-bitmap.ts";
 import { CHUNK_BLOCKS } from "../../protocol/block-bitmap-wire.ts";
 import { AssertionFailure, ProtocolError } from "../../protocol/errors.ts";
-import { FRAME_BODY_SIZE_MAX, LONG_CHUNK_SIZE_MAX, WIDE_DATA_SIZE_MAX } from "../../protocol/limits.ts";
+import { FRAME_BODY_SIZE_MAX, LONG_CHUNK_SIZE_MAX } from "../../protocol/limits.ts";
 import type { Message } from "../../protocol/messages.ts";
 import { DESTINATION_BODIES } from "../../protocol/wire/destination-bodies.ts";
 import { TEXT_SIZE_MAX } from "../../protocol/wire/fields.ts";
@@ -438,7 +438,7 @@ describe("messages that a sender encodes", () => {
     ["half a ticket", { type: "stored", ticket: 0.5 }],
     ["too many blocks", { type: "pull", vbd: 0, runs: [{ start: 0, count: 131_073 }] }],
     ["runs out of order", { type: "pull", vbd: 0, runs: [5, 3].map((start) => ({ start, count: 1 })) }],
-    ["too much memory", { type: "memory", offset: 0, data: new Uint8Array(WIDE_DATA_SIZE_MAX + 1) }],
+    ["too much memory", { type: "memory", offset: 0, data: new Uint8Array(LONG_CHUNK_SIZE_MAX + 1) }],
   ])("a sender fails an assertion instead of sending %s", (_name, message) => {
     expect(() => codec.encode(message)).toThrow(AssertionFailure);
   });

@@ -25,7 +25,6 @@ export const LONG_TESTS = [
   "test/node/data/check/checks.test.ts",
   "test/node/data/layers/layers.test.ts",
   "test/node/data/leases/leases.test.ts",
-  "test/node/data/transfer/lanes/lanes.test.ts",
   "test/node/fencing/fuse.test.ts",
   "test/node/switch/links.test.ts",
   "test/node/control/networks/host-setup.test.ts",

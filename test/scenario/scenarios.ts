@@ -47,7 +47,6 @@ const CALM: Partial<Options> = {
   journalFailingPercent: 0,
   flushFailingPercent: 0,
   memoryDelayMsMax: 0,
-  lanes: 0,
   tracker: undefined,
   pushDelayMsMax: 0,
   offPercent: 0,

@@ -10,14 +10,6 @@ export type Mutant = { name: string; file: string; find: string; replace: string
 
 const source: readonly Mutant[] = [
   {
-    name: "frames of lanes are passed on as they arrive",
-    file: "protocol/lane-order.ts",
-    find: `    const frame = this.#early.get(this.#next);
-    if (frame !== undefined) this.#early.delete(this.#next++);`,
-    replace: `    const [position = 0, frame] = [...this.#early][0] ?? [];
-    this.#early.delete(position);`,
-  },
-  {
     name: "a guest is frozen on its own disks",
     file: "protocol/source-precopy.ts",
     find: "  if (!trip.isDirect) return [];",

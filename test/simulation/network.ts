@@ -2,14 +2,8 @@
  * Simulates a session between two daemons: a main stream in both directions, and a memory stream in one. Messages
  * keep their order within a stream and direction, but not between them. When a session breaks, messages in flight may
  * still arrive for a while; later ones are lost, and each side notices at its own time.
- *
- * Bulk messages may take lanes, which overtake each other, and stall or are cut one by one. The real `lane-order.ts`
- * puts them in order again.
  */
-import { ReceivingOrder, SendingOrder } from "../../protocol/lane-order.ts";
 import type { Process } from "./process.ts";
-
-const LANE_STALL_MS_MAX = 200;
 
 export type StreamName = "main" | "memory";
 
@@ -19,8 +13,6 @@ export type NetworkFaults = {
   latencyMsMax: number;
   /** Extra delay of messages on the memory stream, which has its own connection. */
   memoryDelayMsMax: number;
-  /** How many lanes each stream has. */
-  lanes: number;
   /** Longest time until a side notices that the session is lost. */
   noticeMsMax: number;
   /** How much longer a message takes at the moment, because the link is stalled; else 0. */
@@ -38,13 +30,10 @@ export class SessionEnd<Out, In> {
   /** True once messages that would arrive at this side are lost. */
   #isCut = false;
   /**
-   * When the last message of each stream or lane arrives. No later message may arrive earlier, so that messages keep their
+   * When the last message of each stream arrives. No later message may arrive earlier, so that messages keep their
    * order although each takes a random time.
    */
-  readonly #lastArrivalMs = new Map<string, number>();
-  readonly #cutLanes = new Set<string>();
-  readonly #sending = { main: new SendingOrder(), memory: new SendingOrder() };
-  readonly #receiving = { main: new ReceivingOrder<In>(), memory: new ReceivingOrder<In>() };
+  readonly #lastArrivalMs = new Map<StreamName, number>();
   onMessage: (message: In, stream: StreamName) => void = () => {};
   onLost: () => void = () => {};
 
@@ -74,58 +63,22 @@ export class SessionEnd<Out, In> {
     return this.#process.alive && this.#peer!.#process.alive;
   }
 
-  send(message: Out, stream: StreamName = "main", { isBulk = false } = {}): void {
+  send(message: Out, stream: StreamName = "main"): void {
     if (!this.isOpen || this.#isBroken) return;
-    const { prng } = this.#process;
-    if (isBulk && this.#faults.lanes > 0 && prng.chance(80)) {
-      this.#sendOnLane(message, stream);
-      return;
-    }
+    const { clock, prng } = this.#process;
     if (prng.perMille(this.#faults.breakingPerMille())) {
       this.break();
       return;
     }
-    const skip = this.#sending[stream].skip();
-    this.#sending[stream].onStream();
-    this.#carry({ stream, path: stream, extraMs: 0 }, (order) => {
-      if (skip !== undefined) order.skipTo(skip);
-      order.fromStream(message);
-    });
-  }
-
-  #sendOnLane(message: Out, stream: StreamName): void {
-    const { prng } = this.#process;
-    const { lanes, breakingPerMille, noticeMsMax } = this.#faults;
-    const path = `${stream} ${prng.between(1, lanes)}`;
-    const position = this.#sending[stream].onLane();
-    if (prng.perMille(breakingPerMille())) {
-      // The stream and the other lanes go on until a side notices.
-      this.#cutLanes.add(path);
-      this.#process.after(prng.between(0, noticeMsMax), () => this.break());
-    }
-    if (this.#cutLanes.has(path)) return;
-    const extraMs = prng.chance(5) ? prng.between(1, LANE_STALL_MS_MAX) : 0;
-    this.#carry({ stream, path, extraMs }, (order) => order.fromLane(position, message));
-  }
-
-  #carry(
-    { stream, path, extraMs }: { stream: StreamName; path: string; extraMs: number },
-    arrive: (order: ReceivingOrder<Out>) => void,
-  ): void {
-    const { clock, prng } = this.#process;
     const { latencyMsMax, memoryDelayMsMax, stallMs } = this.#faults;
     const isSlow = stream === "memory" && memoryDelayMsMax > 0;
     const delayMs = isSlow ? prng.between(0, memoryDelayMsMax) : 0;
-    const wanted = clock.now + prng.between(1, latencyMsMax) + delayMs + extraMs + stallMs();
-    const at = Math.max(this.#lastArrivalMs.get(path) ?? 0, wanted);
-    this.#lastArrivalMs.set(path, at);
+    const wanted = clock.now + prng.between(1, latencyMsMax) + delayMs + stallMs();
+    const at = Math.max(this.#lastArrivalMs.get(stream) ?? 0, wanted);
+    this.#lastArrivalMs.set(stream, at);
     const peer = this.#peer!;
     peer.#process.after(at - clock.now, () => {
-      if (peer.#isCut) return;
-      const order = peer.#receiving[stream];
-      arrive(order);
-      for (let next = order.take(); next !== undefined && peer.isOpen; next = order.take())
-        peer.onMessage(next, stream);
+      if (!peer.#isCut && peer.isOpen) peer.onMessage(message, stream);
     });
   }
 

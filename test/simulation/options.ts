@@ -42,8 +42,6 @@ export type Options = {
   answerMsMax: number;
   network: { latencyMsMax: number; noticeMsMax: number; breakingPerMille: number; stallPercent: number };
   memoryDelayMsMax: number;
-  /** How many lanes carry the blocks of pre-copy, and the memory. */
-  lanes?: number;
   /**
    * The longest extra time that the source takes for a block after the handover. It makes post-copy longer, so that
    * more faults can happen in it.
@@ -160,7 +158,6 @@ export function drawOptions(prng: Prng, late: Prng): Options {
   return {
     ...drawn,
     offPercent,
-    lanes: late.chance(50) ? late.between(1, 4) : 0,
     machine: { ...drawn.machine, writeSlowdownMax, sentInVainMax, leftSecondsMax },
     every: { ...drawn.every, fullMs, virshMs },
     tracker: late.pick([undefined, "qemu", "kernel"] as const),

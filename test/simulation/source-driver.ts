@@ -255,7 +255,7 @@ export class SourceDriver {
       const blocks = await readBlocks(this.#store(vbd), { ticket, purpose, vbd, runs: due });
       if (!this.daemon.process.alive) return undefined;
       this.daemon.around.log(this.#name, () => `▶ ${describe(blocks)}`);
-      session?.send(this.#carried.sending(blocks), "main", { isBulk: blocks.purpose === "precopy" });
+      session?.send(this.#carried.sending(blocks));
       return undefined;
     });
   }
@@ -363,9 +363,7 @@ export class SourceDriver {
     for (; link.sentTo < memory.outgoing.length; link.sentTo++) {
       const records = [memory.outgoing.record(link.sentTo)!];
       const { attempt } = memory;
-      link.session.send({ type: "records", attempt, offset: link.sentTo, records }, "memory", {
-        isBulk: true,
-      });
+      link.session.send({ type: "records", attempt, offset: link.sentTo, records }, "memory");
     }
   }
 

@@ -96,7 +96,6 @@ export class World {
     this.#networkFaults = {
       ...options.network,
       memoryDelayMsMax: options.memoryDelayMsMax,
-      lanes: options.lanes ?? 0,
       breakingPerMille: () => (this.#isCalm ? 0 : options.network.breakingPerMille),
       stallMs: () => Math.max(0, this.#stalledUntilMs - this.#clock.now),
     };

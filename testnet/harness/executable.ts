@@ -63,9 +63,7 @@ export function environmentOf(build: Build = "sources"): Record<string, string> 
   // Node finds cached code by its file's path, so the cache of a bundle is deleted with the bundle.
   const folder = process.env.SOJOURN_BUNDLE ?? join(ROOT, ".cache");
   const cache = build === "sources" ? { NODE_COMPILE_CACHE: join(folder, "compiled") } : {};
-  // Any test or run can force lanes on, also for small disks.
-  const { SOJOURN_LANES } = process.env;
-  return { PATH: process.env.PATH ?? "", ...cache, ...(SOJOURN_LANES && { SOJOURN_LANES }) };
+  return { PATH: process.env.PATH ?? "", ...cache };
 }
 
 /**

@@ -136,7 +136,7 @@ export async function packPiece({ vbd, runs, zeroes, data }: Piece): Promise<Pac
   const plain = Buffer.from(data.buffer, data.byteOffset, data.length);
   const packing = HAS_ZSTD && plain.length > 0 && isCompressible(plain) ? pack(plain, ZSTD_LEVEL) : undefined;
   const digests = blockDigests(data).toString("base64");
-  const packed = (await packing)?.data;
+  const packed = await packing;
   const pairs = (all: readonly BlockRun[]): StoredPiece["runs"] =>
     all.map(({ start, count }) => [start, count]);
   const blocks = { vbd, runs: pairs(runs), zeroes: pairs(zeroes), digests };

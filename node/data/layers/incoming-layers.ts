@@ -19,7 +19,7 @@ import { type CopiesDeps, examineCopies, refuseUnsafeNames } from "../domains/co
 import { fileAtDepth } from "../domains/copies/other-forms.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
 import type { Placed } from "../domains/layers/layer-store.ts";
-import { BulkConnection, type WithLanes } from "../transfer/connection.ts";
+import { BulkConnection } from "../transfer/connection.ts";
 import { decodePiece } from "../transfer/packing/piece.ts";
 import type { ReceptionRoom } from "../transfer/reception-room.ts";
 import { type ServingDeps, serveLayers } from "./layer-fetch.ts";
@@ -27,7 +27,6 @@ import { type Answer, decodeJson, encodeJson, Offer } from "./layer-wire.ts";
 import { chunkDigests, chunksFrom, readChunk } from "./similar-file.ts";
 
 export type IncomingLayersDeps = Omit<CopiesDeps, "room"> &
-  WithLanes &
   ServingDeps & {
     domains: Pick<HostDomains, "layers" | "hypervisorFor">;
     room: ReceptionRoom;
@@ -53,7 +52,7 @@ export async function receiveLayers(
     sessions += 1;
     try {
       const bulk = new BulkConnection(connection, deps);
-      await new LayerReception(deps, bulk.receiving(channel)).run(bulk);
+      await new LayerReception(deps, channel).run(bulk);
     } finally {
       sessions -= 1;
     }

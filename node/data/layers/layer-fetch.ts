@@ -90,9 +90,9 @@ async function answer(deps: ServingDeps, channel: Channel, bulk: BulkConnection)
   const layer = record && layersOf(record).find((each) => each.sha256 === sha256);
   const path = layer && (await deps.domains.layers.store.find(layer));
   // The other host sets the pace, by reading slowly.
-  const limiter = new RateLimiter(deps.clock, []);
-  if (path !== undefined)
-    for await (const piece of piecesOf({ path }, { offset })) await bulk.send(channel, piece, limiter);
+  const { queue, pieces } = bulk.sender(channel, new RateLimiter(deps.clock, []));
+  if (path !== undefined) for await (const piece of piecesOf({ path }, { offset })) await pieces(piece);
+  await queue.drained();
   await channel.close();
   // Wait until the other host closes the connection. Ending the session first could lose the last pieces.
   await frames.next().catch(() => undefined);

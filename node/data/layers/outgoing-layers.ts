@@ -118,10 +118,7 @@ class LayerSending {
     const bulk = await BulkConnection.dial(this.#deps, address, this.#request.signal);
     const signal = AbortSignal.any([this.#request.signal, bulk.signal]);
     try {
-      const channel = bulk.sending(await bulk.open(LAYERS_PROTOCOL, signal), {
-        limiter: this.#request.limiter,
-        leftBytes: () => this.#progress.totalBytes - this.#progress.doneBytes,
-      });
+      const channel = await bulk.open(LAYERS_PROTOCOL, signal);
       this.#hasConnected = true;
       return await untilAborted(this.#talk(channel, bulk, signal), signal);
     } finally {
@@ -166,15 +163,20 @@ class LayerSending {
     const { limiter } = this.#request;
     const source = this.#sourceOf(sha256, offset);
     const pieceBytes = (): number => Math.min(PIECE_BYTES, limiter.pieceBytesMax);
+    const { queue, pieces } = bulk.sender(channel, limiter);
+    const { sentBytes } = this.#progress;
     let leftBytes = source.sizeBytes - offset;
     this.#tell({ doneBytes: this.#progress.doneBytes + offset });
     for await (const read of piecesOf({ path: source.path }, { offset, pieceBytes })) {
       if (leftBytes === 0) break;
       const piece = read.subarray(0, leftBytes);
-      const bytes = await bulk.send(channel, piece, limiter);
+      await pieces(piece);
       leftBytes -= piece.length;
-      const { doneBytes, sentBytes } = this.#progress;
-      this.#tell({ doneBytes: doneBytes + piece.length, sentBytes: sentBytes + bytes });
+      if (leftBytes === 0) await queue.drained();
+      this.#tell({
+        doneBytes: this.#progress.doneBytes + piece.length,
+        sentBytes: sentBytes + queue.sentBytes,
+      });
     }
     if (leftBytes > 0) throw new Error(`${source.path} became shorter while it was sent`);
   }
@@ -194,12 +196,14 @@ class LayerSending {
         (digest, index) => !digest.equals(theirs.subarray(index * DIGEST_BYTES, (index + 1) * DIGEST_BYTES)),
       );
       await channel.send(Uint8Array.from(differs, Number));
+      const { queue, pieces } = bulk.sender(channel, this.#request.limiter);
       let { doneBytes, sentBytes } = this.#progress;
       for (const [index, chunk] of chunks.entries()) {
-        if (differs[index])
-          sentBytes += await bulk.send(channel, await readChunk(file, chunk), this.#request.limiter);
+        const isLast = index === chunks.length - 1;
+        if (differs[index]) await pieces(await readChunk(file, chunk));
+        if (isLast) await queue.drained();
         doneBytes += chunk.length;
-        if (differs[index] || index === chunks.length - 1) this.#tell({ doneBytes, sentBytes });
+        if (differs[index] || isLast) this.#tell({ doneBytes, sentBytes: sentBytes + queue.sentBytes });
       }
     } finally {
       await file.close();

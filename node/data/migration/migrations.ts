@@ -18,7 +18,6 @@ import { dataBytesOf } from "../../hypervisors/kernel/data-bytes.ts";
 import type { CopiesDeps } from "../domains/copies/copies.ts";
 import { awaitDisks, hangingDiskOf } from "../domains/disks/answering-disks.ts";
 import { readGenerationLog } from "../domains/disks/stored-log.ts";
-import { BulkConnection } from "../transfer/connection.ts";
 import { pauseSettingsIn } from "./busy-options.ts";
 import type { IncomingDomainDeps } from "./destination/incoming-domain.ts";
 import { type IncomingDeps, IncomingMigrations } from "./destination/incoming-migrations.ts";
@@ -109,15 +108,15 @@ export class Migrations {
    * version.
    */
   async serve(): Promise<void> {
-    const { network, lanes } = this.#deps;
+    const { network } = this.#deps;
     const { promise } = this.#restored;
     await network.handle(MIGRATION_PROTOCOL, (channel, connection) => {
-      const laned = new BulkConnection(connection, { lanes }).receiving(channel);
-      return promise.then(() => this.#incoming.accept(laned));
+      connection.sendSteadily();
+      return promise.then(() => this.#incoming.accept(channel));
     });
     await network.handle(MEMORY_PROTOCOL, (channel, connection) => {
-      const laned = new BulkConnection(connection, { lanes }).receiving(channel);
-      return promise.then(() => this.#incoming.acceptMemory(laned));
+      connection.sendSteadily();
+      return promise.then(() => this.#incoming.acceptMemory(channel));
     });
   }
 

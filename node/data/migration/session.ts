@@ -8,6 +8,7 @@ import { setTimeout as wait } from "node:timers/promises";
 import { messageOf, ProtocolError, toError } from "../../../protocol/errors.ts";
 import type { Message } from "../../../protocol/messages.ts";
 import type { Decoder, Frame } from "../../../protocol/wire.ts";
+import { recycle } from "../../../storage/blocks/bulk-buffers.ts";
 import { Turns } from "../../../storage/turns.ts";
 import type { Channel } from "../../transport/network.ts";
 import { codec } from "../transfer/codec.ts";
@@ -16,6 +17,7 @@ import type { PackOptions } from "../transfer/packing/packer.ts";
 import { unpack } from "../transfer/packing/zstd.ts";
 import { PackingStream, UnpackingStream } from "../transfer/packing/zstd-stream.ts";
 import type { RateLimiter } from "../transfer/rate-limiter.ts";
+import { StoredBatch } from "../transfer/stored-batch.ts";
 import { crashIfOurs } from "./machine-driver.ts";
 
 export type SessionListener<M extends Message> = {
@@ -40,6 +42,7 @@ export async function decode<M extends Message>(
   const unpacked = decoder.decode(
     await (message.type === "packed" ? unpack(message) : stream.unpack(message)),
   );
+  recycle(frame);
   if (unpacked === undefined || !isPacked(unpacked)) return unpacked;
   throw new ProtocolError({ code: "PROTOCOL_BAD_FIELD", field: "packed.data", reason: "compressed twice" });
 }
@@ -62,8 +65,9 @@ export class Session<M extends Message> {
   readonly #pack: PackFrame | undefined;
   readonly #packing = new PackingStream();
   readonly #unpacking = new UnpackingStream();
-  /** Messages may be built at the same time, but are packed in the order in which they are sent. */
+  /** Messages may be built at the same time, but their packing begins in the order in which they are sent. */
   readonly #packs = new Turns();
+  readonly #stored: StoredBatch;
   #ended = false;
   readonly #over = Promise.withResolvers<void>();
 
@@ -90,6 +94,7 @@ export class Session<M extends Message> {
     this.#listener = listener;
     this.#decoder = decoder;
     this.#pack = pack;
+    this.#stored = new StoredBatch(channel, (answer) => this.#queue(answer));
     if (vbdSizesBytes !== undefined) this.#decoder.setVbds(vbdSizesBytes);
     this.#outbox = new Outbox(channel, {
       limiter,
@@ -106,6 +111,7 @@ export class Session<M extends Message> {
     try {
       for await (const frame of frames) {
         const message = await decode(this.#decoder, frame, this.#unpacking);
+        if (message?.type === "blocks") this.#stored.arrived(message as Extract<Message, { type: "blocks" }>);
         if (message !== undefined) await this.#listener.received(message);
         if (this.#ended) return;
       }
@@ -142,33 +148,36 @@ export class Session<M extends Message> {
 
   /** Queues a message to be sent. Encodes the message at once, because its data may change before it is sent. */
   send(message: Message): void {
+    if (message.type === "stored") {
+      this.#stored.stored(message.ticket);
+      return;
+    }
+    // The report on the memory has no order with the blocks.
+    if (message.type !== "memory-taken") this.#stored.flush();
+    this.#queue(message);
+  }
+
+  #queue(message: Message): void {
     const frames = codec.encode(message);
     this.#outbox.push(() => frames);
   }
 
   /** Queues a message that `make` builds only when its turn comes. If `make` returns undefined, nothing is sent. */
   sendLater(make: () => Promise<Message | undefined>, precedence: Precedence): void {
-    const framesOf = async (
-      making: ReturnType<typeof make>,
-      begunAtMs: number,
-    ): Promise<readonly Frame[]> => {
+    const pack = this.#pack ?? (async (frame) => frame);
+    // An urgent message overtakes another one that may be packed already, so it cannot be a part of the stream.
+    const stream = precedence === "urgent" ? undefined : this.#packing;
+    const beginPacking = async (making: ReturnType<typeof make>): Promise<Promise<Frame>[]> => {
       const message = await making;
-      const readMs = performance.now() - begunAtMs;
       const frames = message === undefined ? [] : codec.encode(message, { isSparse: true });
-      const pack = this.#pack;
-      // An urgent message overtakes another one that may be packed already, so it cannot be a part of the stream.
-      const stream = precedence === "urgent" ? undefined : this.#packing;
-      return pack === undefined
-        ? frames
-        : Promise.all(frames.map((frame) => pack(frame, { stream, readMs })));
+      return frames.map((frame) => pack(frame, { stream }));
     };
-    this.#outbox.push(() => {
-      const begunAtMs = performance.now();
+    this.#outbox.push(async () => {
       const making = make();
-      if (precedence === "urgent") return framesOf(making, begunAtMs);
-      // Avoids an unhandled rejection. `framesOf` handles the error when it reaches this message.
+      if (precedence === "urgent") return Promise.all(await beginPacking(making));
+      // Avoids an unhandled rejection. `beginPacking` handles the error when it reaches this message.
       making.catch(() => undefined);
-      return this.#packs.run(() => framesOf(making, begunAtMs));
+      return Promise.all(await this.#packs.run(() => beginPacking(making)));
     }, precedence);
   }
 
@@ -179,6 +188,7 @@ export class Session<M extends Message> {
 
   /** Sends the queued messages, then closes this side of the channel. */
   async finish(): Promise<void> {
+    this.#stored.flush();
     await this.drained();
     await this.channel.close().catch(() => undefined);
   }

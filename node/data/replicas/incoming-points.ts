@@ -23,7 +23,6 @@ import { renamesOf } from "../domains/copies/renamed-copies.ts";
 import { awaitDisks, hangingDiskOf } from "../domains/disks/answering-disks.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
 import type { Job, Jobs } from "../domains/jobs.ts";
-import type { WithLanes } from "../transfer/connection.ts";
 import { HAS_ZSTD } from "../transfer/packing/zstd.ts";
 import { exactPoint, namedPoint, type WholeState } from "./copy-state.ts";
 import { foreignWriteOf } from "./foreign-writes.ts";
@@ -45,8 +44,7 @@ import { isPointsKept, type SetAsideOptions, SetAsidePoints, type Shelf } from "
 import { keepExport, keepTerms } from "./terms.ts";
 
 export type IncomingPointsDeps = Omit<ReceptionDeps, "kept"> &
-  Pick<LeftOverDeps, "findingsOf"> &
-  WithLanes & {
+  Pick<LeftOverDeps, "findingsOf"> & {
     domains: Pick<HostDomains, "hypervisor" | "jobs">;
     control: Pick<ControlSide, "isPointLost">;
   };
@@ -87,7 +85,7 @@ export class IncomingPoints {
     await network.handle(POINTS_PROTOCOL, (channel, connection) => {
       const lost = new AbortController();
       connection.onClose(() => lost.abort(new Error("the connection was closed")));
-      return this.#accept(this.#deps.lanes?.receiving(channel, connection) ?? channel, { lost: lost.signal });
+      return this.#accept(channel, { lost: lost.signal });
     });
     const sweep = (): Promise<void> =>
       this.#aside

@@ -6,6 +6,7 @@
 import type { PointKeeperMessage, PointSenderMessage } from "../../../protocol/points/messages.ts";
 import { createPointCodec } from "../../../protocol/points/wire.ts";
 import type { Decoder } from "../../../protocol/wire.ts";
+import { recycle } from "../../../storage/blocks/bulk-buffers.ts";
 import { crc32 } from "../../../storage/sums/block-sum.ts";
 import type { Channel } from "../../transport/network.ts";
 import { unpack } from "../transfer/packing/zstd.ts";
@@ -25,6 +26,7 @@ export async function* senderMessages(
   for await (const frame of channel.frames()) {
     const message = decoder.decode(frame);
     const plain = message?.type === "packed" ? decoder.decode(await unpack(message)) : message;
+    if (plain !== message) recycle(frame);
     if (plain?.type === "packed")
       throw new Error("the other host sent an invalid message: it is compressed twice");
     if (plain !== undefined) yield plain;

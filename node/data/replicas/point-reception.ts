@@ -34,6 +34,7 @@ import { unlessDamaged } from "../domains/copies/undo-files.ts";
 import { withFormats } from "../domains/disks/qcow2-vbds.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
 import type { ReceptionRoom } from "../transfer/reception-room.ts";
+import { StoredBatch } from "../transfer/stored-batch.ts";
 import { changeChoices } from "./choices.ts";
 import { CopyEdit } from "./copy-edit.ts";
 import { haveSameDisks, haveSameVbds, isDescribed, prepareFiles } from "./copy-files.ts";
@@ -83,6 +84,7 @@ export class PointReception {
   isWhole = false;
   readonly #deps: ReceptionDeps & RearrangementDeps;
   readonly #channel: Channel;
+  readonly #stored: StoredBatch;
   readonly #begin: Begin;
   readonly #isFromFile: boolean;
   readonly #writer: ReplicaWriter;
@@ -107,6 +109,8 @@ export class PointReception {
     this.#isFromFile = isFromFile;
     this.#deps = deps;
     this.#channel = channel;
+    // Ignore an error: the reader of the channel notices its loss.
+    this.#stored = new StoredBatch(channel, (answer) => void say(channel, answer).catch(() => undefined));
     this.#begin = begin;
     this.#writer = new ReplicaWriter(deps, {
       session: begin.migration,
@@ -243,7 +247,8 @@ export class PointReception {
       case "blocks":
       case "hole": {
         const { ticket, vbd } = message;
-        const stored = (): Promise<void> => say(this.#channel, { type: "stored", ticket });
+        const stored = async (): Promise<void> => this.#stored.stored(ticket);
+        if (message.type === "blocks") this.#stored.arrived(message);
         if (message.type === "blocks") return this.#writer.write(vbd, message, stored);
         return this.#writer.punch(vbd, message.run, stored);
       }

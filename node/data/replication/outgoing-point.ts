@@ -13,6 +13,7 @@ import type { Choice, Schedule } from "../../../protocol/messages.ts";
 import { HOLE_BLOCKS_MAX, type Point, stateAt } from "../../../protocol/points/messages.ts";
 import { BLOCK_SIZE_BYTES, blockCountOf } from "../../../protocol/units.ts";
 import type { BlockStore } from "../../../storage/blocks/block-store.ts";
+import { takeBuffer } from "../../../storage/blocks/bulk-buffers.ts";
 import type { Metadata } from "../../../storage/metadata/metadata.ts";
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
 import { untilAborted } from "../../../storage/turns.ts";
@@ -162,7 +163,7 @@ export class OutgoingPoint {
     const { domain, protection, schedules, choices, quiesce } = this.#request;
     const { host } = protection;
     const { generation } = domain;
-    return this.#connected(async (talk, accepted, { allocate }) => {
+    return this.#connected(async (talk, accepted) => {
       if (schedules) await talk.tell({ type: "schedules", domain: domain.id, generation, schedules });
       if (choices) await talk.tell({ type: "choices", choices });
       if (this.#request.isExported) await talk.tell({ type: "exported" });
@@ -184,7 +185,7 @@ export class OutgoingPoint {
           domain,
           quiesce,
           lacking,
-          target: { ...this.#targetOf(talk), allocate },
+          target: { ...this.#targetOf(talk), allocate: takeBuffer },
           snapshotBytesMax: SNAPSHOT_BYTES_MAX,
           before: async () => {
             point.number = await nextNumber();
@@ -207,21 +208,17 @@ export class OutgoingPoint {
     });
   }
 
-  async #connected<T>(
-    work: (talk: PointTalk, accepted: Accepted, bulk: BulkConnection) => Promise<T>,
-  ): Promise<T> {
+  async #connected<T>(work: (talk: PointTalk, accepted: Accepted) => Promise<T>): Promise<T> {
     const { domains, addressOf, clock, cores } = this.#deps;
     const { domain, protection, limiter, firstAnswers } = this.#request;
     const { signal } = this.#ended;
     const bulk = await BulkConnection.dial(this.#deps, await addressOf(protection.host), signal);
     try {
-      const transfer = { limiter, leftBytes: () => this.leftBytes ?? 0 };
-      const channel = bulk.sending(await bulk.open(POINTS_PROTOCOL, signal), transfer);
+      const channel = await bulk.open(POINTS_PROTOCOL, signal);
       const packer = new Packer({ clock, cores, limiter, codec });
       const talk = new PointTalk(channel, {
         vbdSizesBytes: domain.vbds.map(({ sizeBytes }) => sizeBytes),
-        pack: (frame) => packer.pack(frame, bulk),
-        hasLanes: () => bulk.lanes.hasLanes,
+        pack: (frame) => packer.pack(frame, bulk.connection),
         peerHas: (abilities) => packer.peerHas(abilities),
       });
       this.#talk = talk;
@@ -240,7 +237,7 @@ export class OutgoingPoint {
       const isValid = first?.accepted.session === answer.session && haveSameDisks(first.domain, domain);
       const accepted = isValid ? first.accepted : answer;
       firstAnswers?.set(protection.host, { accepted, domain });
-      return await work(talk, accepted, bulk);
+      return await work(talk, accepted);
     } finally {
       await bulk.close();
     }

@@ -3,6 +3,7 @@
 import { toError } from "../../../protocol/errors.ts";
 import type { PointKeeperMessage, PointSenderMessage } from "../../../protocol/points/messages.ts";
 import type { Frame } from "../../../protocol/wire.ts";
+import { recycle } from "../../../storage/blocks/bulk-buffers.ts";
 import type { Channel } from "../../transport/network.ts";
 import { pointCodec, say } from "../replicas/point-link.ts";
 
@@ -23,8 +24,6 @@ export type TalkOptions = {
   vbdSizesBytes: readonly number[];
   /** Returns what to send instead of a frame with blocks. */
   pack(frame: Frame): Promise<Frame>;
-  /** True if lanes (parallel connections) are in use. They checksum each block, so a sparse frame checksum suffices. */
-  hasLanes?(): boolean;
   /** Called with the optional features that the other host has. */
   peerHas(abilities: readonly string[]): void;
 };
@@ -84,9 +83,11 @@ export class PointTalk {
     answer.promise.catch(() => undefined);
     this.#waiting.set(key, answer);
     try {
-      const { pack, hasLanes } = this.#options;
-      for (const frame of pointCodec.encode(message, hasLanes?.()))
-        await this.#channel.send(await (message.type === "blocks" ? pack(frame) : frame));
+      for (const whole of pointCodec.encode(message, true)) {
+        const frame = message.type === "blocks" ? await this.#options.pack(whole) : whole;
+        await this.#channel.send(frame);
+        frame.forEach(recycle);
+      }
     } catch (error) {
       // Prefer the reason that the other host gave to the error of the lost connection.
       throw this.#failure ?? error;
@@ -111,6 +112,10 @@ export class PointTalk {
   #received(message: PointKeeperMessage): void {
     if (message.type === "abilities") {
       this.#options.peerHas(message.names);
+      return;
+    }
+    if (message.type === "stored-batch") {
+      for (const ticket of message.tickets) this.#received({ type: "stored", ticket });
       return;
     }
     if (message.type === "own-blocks") {

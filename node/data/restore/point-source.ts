@@ -19,7 +19,7 @@ import { type CloseLater, closing } from "../../system/closing.ts";
 import type { Channel, Network } from "../../transport/network.ts";
 import { type ReplicaSnapshotDeps, replicaSnapshot } from "../backup/replica-snapshot.ts";
 import { withFormats } from "../domains/disks/qcow2-vbds.ts";
-import { BulkConnection, type BulkDeps, LinkLost, type WithLanes } from "../transfer/connection.ts";
+import { BulkConnection, type BulkDeps, LinkLost } from "../transfer/connection.ts";
 import { decodePiece } from "../transfer/packing/piece.ts";
 import { RateLimiter } from "../transfer/rate-limiter.ts";
 import {
@@ -91,13 +91,12 @@ export async function openPoint(
   return sourceOf(state, { stores: snapshot.vbds.map(({ store }) => store), confirm });
 }
 
-export type ServingDeps = ReplicaSnapshotDeps &
-  WithLanes & {
-    metadata: Pick<Metadata, "domains">;
-    network: Pick<Network, "handle">;
-    control: Pick<ControlSide, "doubtOfArrival">;
-    clock: Clock;
-  };
+export type ServingDeps = ReplicaSnapshotDeps & {
+  metadata: Pick<Metadata, "domains">;
+  network: Pick<Network, "handle">;
+  control: Pick<ControlSide, "doubtOfArrival">;
+  clock: Clock;
+};
 
 /** Whether `peer` owns the VM. It has to prove that if it has sent no point since it got the VM. */
 async function isOwner(
@@ -114,16 +113,14 @@ async function isOwner(
 
 /** Answers the hosts that restore their VMs from this host's points. Call this before the network starts. */
 export function servePoints(deps: ServingDeps): Promise<void> {
-  return deps.network.handle(RESTORE_PROTOCOL, (stream, connection) =>
+  return deps.network.handle(RESTORE_PROTOCOL, (channel, connection) =>
     closing(async (later) => {
       connection.outlastSilence?.();
       // Only the reader watches for a stall. This host keeps the point pinned while the link is down.
-      const bulk = new BulkConnection(connection, { lanes: deps.lanes });
+      const bulk = new BulkConnection(connection);
       connection.onClose(() => void bulk.release());
       const limiter = new RateLimiter(deps.clock, []);
-      // This is only an upper bound: the restoring host alone knows how much of the disks it needs.
-      let disksBytes = 0;
-      const channel = bulk.sending(stream, { limiter, leftBytes: () => disksBytes });
+      const { queue, pieces } = bulk.sender(channel, limiter);
       let source: RestoreSource | undefined;
       const answer = async (request: Request): Promise<Uint8Array> => {
         if (source !== undefined) return answerFrom(source, request);
@@ -133,7 +130,6 @@ export function servePoints(deps: ServingDeps): Promise<void> {
           throw new Error("that host has no replica of the VM that this host may read");
         source = await openPoint(deps, request, later);
         const state = await source.describe();
-        disksBytes = state.vbds.reduce((sum, { sizeBytes }) => sum + sizeBytes, 0);
         // Send only the backing files of the settings. The VM's host needs no more, and all settings may not fit into a
         // frame.
         const layers = state.vbds.flatMap(({ name }) => diskLayersOf(state.settings, name).slice(0, 1));
@@ -145,14 +141,15 @@ export function servePoints(deps: ServingDeps): Promise<void> {
         for await (const frame of framesOf(channel)) {
           const request = Request.parse(parsed(frame));
           const result = await answer(request).catch(messageOf);
-          if (typeof result === "string") await channel.send([Uint8Array.of(FAILED), Buffer.from(result)]);
+          if (typeof result === "string") await queue.add([Uint8Array.of(FAILED), Buffer.from(result)]);
           else if (request.type === "read") {
             const { bytesPerSecond = Infinity } = request;
             limiter.change([{ bytesPerSecond }]);
-            await channel.send([Uint8Array.of(FOLLOWS), jsonOf(result.length)]);
-            await bulk.send(channel, result, limiter);
-          } else await channel.send([Uint8Array.of(DONE), result]);
+            await queue.add([Uint8Array.of(FOLLOWS), jsonOf(result.length)]);
+            await pieces(result);
+          } else await queue.add([Uint8Array.of(DONE), result]);
         }
+        await queue.drained();
         await channel.close();
       } catch (error) {
         // The other host closes the connection when it has what it needs.
@@ -194,7 +191,7 @@ export async function openRemotePoint(
   const signal = AbortSignal.timeout(DIAL_MS);
   const bulk = later(await BulkConnection.dial(deps, address, signal));
   bulk.connection.outlastSilence?.();
-  const channel = bulk.receiving(await bulk.open(RESTORE_PROTOCOL, signal));
+  const channel = await bulk.open(RESTORE_PROTOCOL, signal);
   const answers = framesOf(channel);
   const reading = new Turns();
   const ask = async (request: Request): Promise<Uint8Array> => {

@@ -2,9 +2,10 @@
  * The queue of messages that a session sends on its main channel, one at a time. They keep their order, except that
  * some overtake others: see `Precedence`. Each message is built while the one before it is sent. So blocks are read
  * late, the link does not wait for their compression, and only two messages are in memory.
- * Lanes take messages faster than one thread reads them, so `aheadMax` may allow more.
+ * A fast link takes messages faster than one thread reads and compresses them, so `aheadMax` may allow more.
  */
 
+import { recycle } from "../../../storage/blocks/bulk-buffers.ts";
 import type { Channel } from "../../transport/network.ts";
 import type { RateLimiter } from "./rate-limiter.ts";
 
@@ -85,7 +86,7 @@ export class Outbox {
         this.#buildAhead();
         const wait = this.#limiter?.take(lengthOfAll(frames));
         if (wait !== undefined) await this.#sendUrgentUntil(wait);
-        for (const frame of frames) await this.#channel.send(frame);
+        await this.#send(frames);
       }
     } catch (error) {
       if (!this.#closed) this.#onError(error);
@@ -94,6 +95,11 @@ export class Outbox {
       this.#pumping = false;
       for (const resolve of this.#idle.splice(0)) resolve();
     }
+  }
+
+  async #send(frames: Frames): Promise<void> {
+    for (const frame of frames) await this.#channel.send(frame);
+    frames.flat().forEach(recycle);
   }
 
   #hasNext(): boolean {
@@ -113,7 +119,7 @@ export class Outbox {
       const frames = await item();
       this.#buildAhead();
       void this.#limiter?.take(lengthOfAll(frames));
-      for (const frame of frames) await this.#channel.send(frame);
+      await this.#send(frames);
     }
   }
 
@@ -134,7 +140,8 @@ export class Outbox {
   }
 
   #buildAhead(): void {
-    while (this.#ahead.length < this.#aheadMax()) {
+    const aheadMax = this.#others.length === 0 ? 0 : this.#aheadMax();
+    while (this.#ahead.length < aheadMax) {
       const item = this.#others.shift()?.item;
       if (item === undefined) return;
       const built = (async () => item())();

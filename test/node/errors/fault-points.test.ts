@@ -148,7 +148,7 @@ test.each([
 test("every fault point has a name of the right form and a description", () => {
   for (const [name, meaning] of Object.entries(FAULT_POINTS)) {
     expect(name).toMatch(
-      /^(source(-[a-z]+)+|destination(-[a-z]+)+|restore(-[a-z]+)+|lane-sending|restoring)$/,
+      /^(source(-[a-z]+)+|destination(-[a-z]+)+|restore(-[a-z]+)+|memory-sending|restoring)$/,
     );
     expect(meaning.length).toBeGreaterThan(20);
   }

@@ -4,7 +4,8 @@ import { randomBytes } from "node:crypto";
 import { generateKeyPair } from "@libp2p/crypto/keys";
 import { afterEach, expect, test } from "vitest";
 import { type AdmissionKey, type KeyRing, keyIdOf, sameBytes } from "../../../node/transport/key-ring.ts";
-import { Libp2pNetwork, STREAM_WINDOW_SIZE } from "../../../node/transport/libp2p-network.ts";
+import { Libp2pNetwork } from "../../../node/transport/libp2p-network.ts";
+import { WINDOW_BYTES } from "../../../node/transport/pipeline/flow.ts";
 import { networkContract } from "../../contract/network.contract.ts";
 import { Hosts } from "./hosts.ts";
 
@@ -140,7 +141,7 @@ networkContract("Libp2pNetwork with keys", async () => {
   const all = new Hosts();
   const key = keyOf();
   return {
-    aheadSizeMax: STREAM_WINDOW_SIZE + (2 << 20) + (512 << 10),
+    aheadSizeMax: WINDOW_BYTES + (2 << 20) + (512 << 10),
     host: ({ frameSizeMax = 2 << 20 } = {}) =>
       all.start({ role: "data", keys: new Ring(key), channel: { frameSizeMax } }),
     severable: async (host) => {

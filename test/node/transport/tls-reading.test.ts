@@ -19,7 +19,7 @@ async function framesOf(channel: Channel): Promise<Uint8Array[]> {
 
 /** Sends each list of frames on a channel of its own, all at once on one connection. Returns the frames that arrive. */
 async function arriving(lists: readonly (readonly Buffer[])[]): Promise<Uint8Array[][]> {
-  const [here, there] = await Promise.all([hosts.start(), hosts.start()]);
+  const [here, there] = await Promise.all([hosts.start(), hosts.start({ hasPipelines: false })]);
   const connection = await here.dial(there.addresses()[0]!);
   return Promise.all(
     lists.map(async (frames, index) => {

@@ -4,9 +4,9 @@ import { join } from "node:path";
 import { afterAll, describe, expect, it } from "vitest";
 import { BlockBitmap } from "../../../protocol/block-bitmap.ts";
 import { BLOCK_SIZE_BYTES, blockCountOf } from "../../../protocol/units.ts";
+import { takeBuffer } from "../../../storage/blocks/bulk-buffers.ts";
 import { CutStore } from "../../../storage/blocks/cut-store.ts";
 import { FileBlockStore } from "../../../storage/blocks/file-block-store.ts";
-import { takeBuffer } from "../../../storage/blocks/lane-buffers.ts";
 import { SpaceMeter } from "../../../storage/files/free-space.ts";
 import {
   blockStoreContract,
@@ -52,7 +52,7 @@ blockStoreContract("store with a cut", async (options) => {
 });
 
 describe("cut: a vbd's contents at one instant, while the guest writes on", () => {
-  it("a lane's buffer has the overwritten blocks as soon as the read has ended", async () => {
+  it("a bulk buffer has the overwritten blocks as soon as the read has ended", async () => {
     const before = pattern(at(256), 1);
     const store = new CutStore(newFile({ sizeBytes: before.length }));
     await store.write(0, before);

@@ -21,6 +21,6 @@ test("a thread starts although an update has removed the program's files", async
   expect(Buffer.from(result)).toEqual(createHash("sha256").digest());
 });
 
-test.for(["hash-thread.js", "lane-thread.js"])("%s imports no other file", (name) => {
+test.for(["hash-thread.js"])("%s imports no other file", (name) => {
   expect(readFileSync(built(name), "utf8")).not.toMatch(/\b(?:from|import)\(?["`]/);
 });

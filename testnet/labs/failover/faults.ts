@@ -24,7 +24,7 @@ const PAUSED: readonly (readonly Part[])[] = [
 ];
 /** Leaves out the points that are only reached with a guest agent, or by a restore. */
 const POINTS = Object.keys(FAULT_POINTS).filter(
-  (point) => !/^(?:source-point-frozen$|restore-|lane-)/.test(point),
+  (point) => !/^(?:source-point-frozen$|restore-|memory-)/.test(point),
 );
 const POINT_WITHIN_MS = 25_000;
 

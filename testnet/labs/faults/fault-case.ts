@@ -26,8 +26,6 @@ export type FaultCase = {
   fault: string;
   /** Whether the short run includes this case. */
   isFast: boolean;
-  /** The case needs hosts that use lanes even for small disks. */
-  needsLanes?: true;
   workload: Workload;
   run(stage: Stage, context: { name: string; seed: number; workload: Workload }): Promise<Outcome>;
 };

@@ -18,7 +18,7 @@ import { type Actor, FaultLog, gone, type Stage, type Workload } from "./stage.t
 const EXPECTED: {
   readonly [P in Exclude<
     FaultPoint,
-    "restoring" | "lane-sending" | `restore-${string}` | `${string}-point-${string}`
+    "restoring" | "memory-sending" | `restore-${string}` | `${string}-point-${string}`
   >]: Expected;
 } = {
   "source-reconciling": "rolled back",

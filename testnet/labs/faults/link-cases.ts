@@ -16,7 +16,6 @@ import {
   type Asked,
   FaultLog,
   IN_FLIGHT_BLOCKS,
-  LANES,
   MEMORY_BYTES,
   type Stage,
   type Workload,
@@ -200,58 +199,6 @@ function checkBytes(report: HopReport, before: GuestFigures, after: GuestFigures
   if (memoryBytesSent > memoryMax) {
     throw new Error(`${memoryBytesSent} memory bytes were sent, ${memoryMax} at most`);
   }
-}
-
-/** The fault of one lane. A `pause` ends before the hosts give the lane up. */
-const LANE_ACTIONS = { cut: "throw", pause: "stall:1000", stall: "stall:600000" } as const;
-
-/** Cases in which one lane breaks, while the others and the migration's own connections go on. */
-export function laneCases(): FaultCase[] {
-  return (["disk", "memory"] as const).flatMap((kind) =>
-    (["cut", "pause", "stall"] as const).flatMap((how) =>
-      Array.from({ length: LANES }, (_, lane) => laneCase(kind, how, lane + 1)),
-    ),
-  );
-}
-
-function laneCase(kind: "disk" | "memory", how: keyof typeof LANE_ACTIONS, lane: number): FaultCase {
-  return {
-    name: `lane-${how}-${kind}-${lane}`,
-    side: "link",
-    fault: `${how} of lane ${lane} of the ${kind}`,
-    isFast: how === "cut" && lane === 1,
-    needsLanes: true,
-    // In the memory's cases, no block may reach the fault point first.
-    workload: kind === "disk" ? "web" : "idle",
-    async run(stage, options) {
-      const { source, destination } = stage;
-      const actor = await stage.perform(options.name, options);
-      const before = await guestFigures(source, actor.name);
-      const [log, farLog] = [new FaultLog(source), new FaultLog(destination)];
-      // The first frames take the lanes in turn.
-      const arm = () =>
-        source.call("arm-fault", { point: "lane-sending", action: `${LANE_ACTIONS[how]}:${lane}` });
-      if (kind === "disk") await arm();
-      else await source.call("arm-fault", { point: "source-memory-copy", action: LANE_ACTIONS.stall });
-      return disturbed(stage, actor, {
-        expected: "completed",
-        async disturb() {
-          if (kind === "memory") {
-            await log.fired("source-memory-copy");
-            await arm();
-            await source.call("arm-fault", { point: "source-memory-copy", action: "release" });
-          }
-          await log.fired("lane-sending");
-          if (how !== "pause") await (how === "cut" ? log : farLog).laneLost();
-        },
-        async check(ended) {
-          if ("error" in ended) throw ended.error;
-          if (ended.report.connections?.[kind] !== 1 + LANES) throw new Error(`the ${kind} took no lanes`);
-          checkBytes(ended.report, before, await guestFigures(destination, actor.name));
-        },
-      });
-    },
-  };
 }
 
 /** Cases in which the control connection between the daemons breaks. A running migration does not need it. */

@@ -13,7 +13,7 @@ import { StatusLine } from "../../harness/status-line.ts";
 import { within } from "../../harness/waiting.ts";
 import type { CaseResult, FaultCase } from "./fault-case.ts";
 import { killCases } from "./kill-cases.ts";
-import { controlLinkCases, laneCases, linkCases } from "./link-cases.ts";
+import { controlLinkCases, linkCases } from "./link-cases.ts";
 import { Stage } from "./stage.ts";
 
 type FaultsOptions = {
@@ -31,7 +31,7 @@ const LOG_CHARS = 6000;
 
 async function main(argv: readonly string[]): Promise<number> {
   const options = parse(argv);
-  const all = [...killCases(), ...linkCases(), ...controlLinkCases(), ...laneCases()];
+  const all = [...killCases(), ...linkCases(), ...controlLinkCases()];
   const chosen = all.filter(
     ({ name, isFast }) =>
       (options.only === undefined || options.only.split(",").some((part) => name.includes(part))) &&
@@ -74,23 +74,16 @@ async function runAll(
   let starting: Promise<unknown> = Promise.resolve();
   // Start the pairs of hosts one after the other: on a small machine, daemons that start at the same time answer too
   // late.
-  const startStage = (hasLanes: boolean): Promise<Stage> => {
-    const turn = starting.then(() => Stage.start({ hasLanes }));
+  const startStage = (): Promise<Stage> => {
+    const turn = starting.then(() => Stage.start());
     starting = turn.catch(() => undefined);
     return turn;
   };
   const work = async (): Promise<void> => {
     let stage: Stage | undefined;
-    let hasLanes = false;
     for (let next = queue.shift(); next !== undefined; next = queue.shift()) {
       const [index, faultCase] = next;
-      // The cases with lanes come last.
-      if (faultCase.needsLanes && !hasLanes) {
-        await stage?.stop();
-        stage = undefined;
-        hasLanes = true;
-      }
-      stage ??= await startStage(hasLanes);
+      stage ??= await startStage();
       const result = await runCase(stage, faultCase, { name: `d${index}`, seed: seed + index });
       results.push(result);
       if (json) process.stdout.write(`${JSON.stringify(result)}\n`);

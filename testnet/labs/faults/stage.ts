@@ -17,8 +17,6 @@ export const MEMORY_BYTES = 8 << 20;
  * sending these blocks again and starting the whole migration again.
  */
 export const IN_FLIGHT_BLOCKS = 1024;
-export const LANES = 2;
-const LANE_STALL_TIMEOUT_MS = 5000;
 
 /**
  * What the guest does. `writes`: it writes only whole blocks, as fast as it can, so none of its writes has to wait
@@ -44,17 +42,15 @@ export class Stage {
     this.destination = cluster.host("beta");
   }
 
-  static async start({ hasLanes = false } = {}): Promise<Stage> {
+  static async start(): Promise<Stage> {
     const cluster = await Cluster.start({
       names: ["alpha", "beta"],
       links: "all",
-      ...(hasLanes && { env: { SOJOURN_LANES: String(LANES) } }),
       config: {
         // Use patient timings, so that no host is believed dead only because this machine is busy.
         membership: { timings: "wan" },
         migration: {
           inFlightBlocksMax: IN_FLIGHT_BLOCKS,
-          ...(hasLanes && { stallTimeoutMs: LANE_STALL_TIMEOUT_MS }),
           // Freeze the guest while this many blocks are still missing. They are sent after the guest has moved
           // (post-copy), and this has to last long enough to be disturbed.
           remainingBlocksToFreeze: 4096,
@@ -227,8 +223,8 @@ export class FaultLog {
     return this.#holds(`fault point ${point} is reached`, `"point":"${point}"`, timeoutMs);
   }
 
-  laneLost(): Promise<true> {
-    return this.#holds("a lane is lost", `"message":"a further connection was lost"`);
+  linkLost(): Promise<true> {
+    return this.#holds("the link is lost", `"message":"link lost"`);
   }
 
   cancelAsked(): Promise<true> {

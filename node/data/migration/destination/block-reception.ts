@@ -9,7 +9,7 @@ import type { DestinationEffect, DestinationEvent } from "../../../../protocol/d
 import { VBDS_MAX } from "../../../../protocol/limits.ts";
 import type { SourceMessage } from "../../../../protocol/messages.ts";
 import { BLOCK_SIZE_BYTES, type BlockRun } from "../../../../protocol/units.ts";
-import { disown, recycle } from "../../../../storage/blocks/lane-buffers.ts";
+import { disown, recycle } from "../../../../storage/blocks/bulk-buffers.ts";
 import { digestsOf } from "../../../../storage/blocks/range-digests.ts";
 import type { Copies } from "../../attachment/attachment.ts";
 import { FlushBehind } from "../../transfer/flush-behind.ts";

@@ -177,7 +177,7 @@ export class IncomingMigrations {
         },
         misfit: ({ message }) => ({ type: "refuse", code: "PEER_VERSION", reason: message }),
       },
-      { decoder: codec.decodeSource({ takesWide: true }) },
+      { decoder: codec.decodeSource() },
     );
     const patience = setTimeout(
       () => session.end(new Error("the source sent no message")),

@@ -4,9 +4,9 @@
  */
 
 import { ProtocolError, toError } from "../../../../protocol/errors.ts";
-import { BANK_PAGES } from "../../../../protocol/limits.ts";
+import { BANK_PAGES, MEMORY_CHUNK_SIZE_MAX } from "../../../../protocol/limits.ts";
 import type { SourceMessage } from "../../../../protocol/messages.ts";
-import { recycle } from "../../../../storage/blocks/lane-buffers.ts";
+import { recycle } from "../../../../storage/blocks/bulk-buffers.ts";
 import type { IncomingMemory } from "../../../hypervisors/hypervisor.ts";
 import type { Channel } from "../../../transport/network.ts";
 import { codec } from "../../transfer/codec.ts";
@@ -25,6 +25,11 @@ export const MEMORY_LOST = "the VM that was being received has ended";
  * its copy. A pause in the stream also causes a report.
  */
 const REPORT_EVERY_BYTES = 1 << 20;
+/**
+ * While long chunks flow, this host reports only every `reportEveryBytes`. After a pause of `pauseMs` it reports as usual for
+ * `eagerBytes`: the source may have narrowed its window for a freeze, and would wait for each report.
+ */
+const LONG_PASS = { reportEveryBytes: 4 << 20, pauseMs: 4, eagerBytes: 16 << 20 } as const;
 
 /** The memory pages that this host has kept since the VM last ran here. */
 export type KeptPages = {
@@ -43,6 +48,8 @@ export class IncomingStream {
   #reported = 0;
   #awaited: { offset: number; resolve: () => void } | undefined;
   #isWaiting = false;
+  #eagerUntil = LONG_PASS.eagerBytes;
+  #pause: NodeJS.Timeout | undefined;
   #turn: Promise<void> = Promise.resolve();
   #unpacking: UnpackingStream | undefined;
   /** The pages whose changes the source may send; undefined after `end`. */
@@ -87,7 +94,7 @@ export class IncomingStream {
   }
 
   async #read(frames: AsyncIterable<Uint8Array>, unpacking: UnpackingStream): Promise<void> {
-    const decoder = codec.decodeSource({ takesWide: true });
+    const decoder = codec.decodeSource();
     // True after a page was not found, until the source sends the stream again from there.
     let isBehind = false;
     for await (const frame of frames) {
@@ -118,7 +125,7 @@ export class IncomingStream {
       });
       this.#turn = turn.catch(() => undefined);
       await turn;
-      if (message.type !== "memory-changes") recycle(frame);
+      if (message.type !== "memory-changes") recycle(message.data);
     }
   }
 
@@ -158,8 +165,17 @@ export class IncomingStream {
     }
     this.taken = offset + data.length;
     if (this.#awaited !== undefined && this.taken >= this.#awaited.offset) this.#awaited.resolve();
-    if (this.taken - this.#reported >= REPORT_EVERY_BYTES) this.report();
+    const isLong = data.length > MEMORY_CHUNK_SIZE_MAX && this.taken > this.#eagerUntil;
+    if (this.taken - this.#reported >= (isLong ? LONG_PASS.reportEveryBytes : REPORT_EVERY_BYTES))
+      this.report();
+    else if (isLong)
+      this.#pause = this.#pause?.refresh() ?? setTimeout(() => this.#paused(), LONG_PASS.pauseMs);
     else if (!this.#isWaiting) this.#reportWhenIdle();
+  }
+
+  #paused(): void {
+    this.#eagerUntil = this.taken + LONG_PASS.eagerBytes;
+    this.report();
   }
 
   #lost(error: Error): void {
@@ -182,6 +198,8 @@ export class IncomingStream {
   }
 
   report(): void {
+    clearTimeout(this.#pause);
+    this.#pause = undefined;
     if (this.#reported === this.taken) return;
     this.#reported = this.taken;
     this.#onTaken(this.taken);

@@ -1,12 +1,12 @@
 /** Finds a migration's bottleneck: samples the transfer repeatedly, and reports the most frequent cause. */
 
 import type { HopReport } from "../../../contract/api.ts";
-import type { BulkConnection } from "../../transfer/connection.ts";
+import type { Connection } from "../../../transport/network.ts";
 
 type Cause = NonNullable<HopReport["limitedBy"]>;
 
 export type Copying = {
-  connection: Pick<BulkConnection, "pace" | "bytesSent" | "lanes">;
+  connection: Pick<Connection, "pace" | "bytesSent">;
   /** The rate limit holds data back. */
   isHeld: boolean;
   isReading: boolean;
@@ -63,7 +63,7 @@ export class Bottleneck {
 
 export function causeOf({ connection, isHeld, isReading, spareCores }: Copying, recent: Recent): Cause {
   if (isHeld) return "limit";
-  if (Math.max(recent.load, connection.lanes.load) > LOAD_MAX) return "processor";
+  if (recent.load > LOAD_MAX) return "processor";
   const pace = connection.pace();
   if (pace !== undefined && !pace.isAtLeast && recent.bytesPerSecond >= pace.bytesPerSecond * LINK_SHARE_MIN)
     return "link";

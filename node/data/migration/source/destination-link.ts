@@ -10,18 +10,15 @@ import { MIGRATION_PROTOCOL } from "../../../../protocol/limits.ts";
 import type { Ability, DestinationMessage } from "../../../../protocol/messages.ts";
 import { hasEnded, isBeforeHandover, type SourceState } from "../../../../protocol/source.ts";
 import { wordsOf } from "../../../errors/peer-words.ts";
-import type { Pace } from "../../../transport/network.ts";
+import type { Connection, Pace } from "../../../transport/network.ts";
 import { codec } from "../../transfer/codec.ts";
 import { BulkConnection } from "../../transfer/connection.ts";
-import type { Transfer } from "../../transfer/lanes/sending-channel.ts";
+import { framesAhead } from "../../transfer/packing/level.ts";
 import { wait } from "../../transfer/stall-watch.ts";
 import { Session } from "../session.ts";
 import { ConnectionRenewal } from "./connection-renewal.ts";
 import { FirstContact, type Refusal } from "./refusal.ts";
 import type { SourceRun } from "./source-deps.ts";
-
-/** Concurrent disk reads when lanes (parallel connections) are used. Equals the thread pool's limit for bulk work. */
-const READS_FOR_LANES = 3;
 
 export type LinkHooks = {
   /** Awaited before the session's next message is read. */
@@ -36,8 +33,9 @@ export class DestinationLink {
   readonly #firstContact: FirstContact;
   readonly #renewal: ConnectionRenewal;
   #session: Session<DestinationMessage> | undefined;
-  #connection: BulkConnection | undefined;
+  #connection: Connection | undefined;
   #abilities: readonly string[] = [];
+  #aheadMax = 1;
   #keeping: Promise<void> = Promise.resolve();
 
   constructor(run: SourceRun, hooks: LinkHooks) {
@@ -59,8 +57,13 @@ export class DestinationLink {
     return this.#connection?.pace();
   }
 
+  /** Whether the link was last found to be so fast that several frames are prepared at once. */
+  get isFast(): boolean {
+    return this.#aheadMax > 1;
+  }
+
   /** The connection of the present session. */
-  get connection(): BulkConnection | undefined {
+  get connection(): Connection | undefined {
     return this.#connection;
   }
 
@@ -85,16 +88,14 @@ export class DestinationLink {
   }
 
   /** Call this with each connection to the destination, so that its bytes are counted. */
-  opened(kind: "disk" | "memory", bulk: BulkConnection): void {
-    this.#run.meter.connected(kind, bulk);
-    this.#renewal.opened(bulk.connection);
+  opened(kind: "disk" | "memory", connection: Connection): void {
+    this.#run.meter.connected(kind, connection);
+    this.#renewal.opened(connection);
   }
 
   /** Call this after each step of the migration's state machine. */
   observe(state: SourceState): void {
     this.#renewal.observe(state);
-    // Probe the link only while copying: from the freeze on, a probe would delay the guest.
-    this.#run.packer.mayTry = state.phase === "pre-copy" || state.phase === "memory-copy";
   }
 
   /** Whether the destination has announced this ability in the present session. */
@@ -128,16 +129,13 @@ export class DestinationLink {
    */
   async #oneSession(): Promise<boolean> {
     const { context, machine, options, packer, deps, stopping } = this.#run;
-    const { log, network, lanes } = deps;
+    const { log, network } = deps;
     let bulk: BulkConnection | undefined;
     let hasAnswered = false;
     try {
-      bulk = await BulkConnection.dial({ network, lanes, link: options }, await options.address(), stopping);
-      const connection = bulk;
-      const channel = bulk.sending(
-        await bulk.connection.openEarly(MIGRATION_PROTOCOL, stopping),
-        this.#transfer(),
-      );
+      bulk = await BulkConnection.dial({ network, link: options }, await options.address(), stopping);
+      const { connection } = bulk;
+      const channel = await connection.openEarly(MIGRATION_PROTOCOL, stopping);
       this.opened("disk", connection);
       const lost = Promise.withResolvers<void>();
       const session: Session<DestinationMessage> = new Session(
@@ -147,6 +145,7 @@ export class DestinationLink {
             hasAnswered = true;
             const message = "reason" in told ? { ...told, reason: wordsOf(deps.toName, told.reason) } : told;
             if (message.type === "abilities") return this.#peerHas(message.names);
+            if (message.type === "stored-batch") return this.#storedAll(session, message.tickets);
             if (message.type === "refuse") this.#firstContact.refused(message);
             return this.#hooks.received(session, message);
           },
@@ -160,7 +159,7 @@ export class DestinationLink {
           decoder: codec.decodeDestination(),
           vbdSizesBytes: context.domain.vbds.map(({ sizeBytes }) => sizeBytes),
           limiter: this.#run.limiter,
-          aheadMax: () => (connection.lanes.hasLanes ? READS_FOR_LANES : 1),
+          aheadMax: () => (this.#aheadMax = framesAhead(connection, this.#run.limiter)),
           pack: (frame, options) => packer.pack(frame, connection, options),
         },
       );
@@ -188,14 +187,8 @@ export class DestinationLink {
     }
   }
 
-  /** Blocks use lanes (parallel connections) only while the guest runs here, so post-copy reads never wait for one. */
-  #transfer(): Transfer {
-    const { machine, meter, limiter } = this.#run;
-    return {
-      limiter,
-      leftBytes: () => (machine.state.phase === "pre-copy" ? meter.remainingBytes(machine.state) : 0),
-      isUrgent: () => machine.state.phase !== "pre-copy" && machine.state.phase !== "memory-copy",
-    };
+  async #storedAll(session: Session<DestinationMessage>, tickets: readonly number[]): Promise<void> {
+    for (const ticket of tickets) await this.#hooks.received(session, { type: "stored", ticket });
   }
 
   /** Ends the migration if reconnecting cannot help. After the handover nothing may end it. */

@@ -4,8 +4,6 @@ import { MEMORY_PROTOCOL } from "../../../../protocol/limits.ts";
 import type { SourceMessage } from "../../../../protocol/messages.ts";
 import type { Channel, Connection, Pace } from "../../../transport/network.ts";
 import { codec } from "../../transfer/codec.ts";
-import type { BulkConnection } from "../../transfer/connection.ts";
-import type { Transfer } from "../../transfer/lanes/sending-channel.ts";
 
 /** Connects to the destination before the connection is needed. */
 export class MemoryDial {
@@ -58,34 +56,31 @@ const CLOSE_TIMEOUT_MS = 1_000;
 
 /** The separate connection that carries the memory. It ends with the session. */
 export class MemoryConnection {
-  readonly bulk: BulkConnection;
+  readonly connection: Connection;
   #channel: Channel | undefined;
   #closing: Promise<void> | undefined;
 
-  constructor(bulk: BulkConnection) {
-    this.bulk = bulk;
+  constructor(connection: Connection) {
+    this.connection = connection;
+    connection.sendSteadily();
   }
 
   pace(): Pace | undefined {
-    return this.bulk.pace();
+    return this.connection.pace();
   }
 
   /** Opens the channel for the memory. `opening` names the memory stream and the offset at which it continues. */
   async open(
     opening: Extract<SourceMessage, { type: "memory-open" }>,
-    transfer: Transfer,
     signal: AbortSignal,
   ): Promise<Channel> {
-    this.#channel = this.bulk.sending(
-      await this.bulk.connection.openEarly(MEMORY_PROTOCOL, signal),
-      transfer,
-    );
+    this.#channel = await this.connection.openEarly(MEMORY_PROTOCOL, signal);
     for (const frame of codec.encode(opening)) await this.#channel.send(frame);
     return this.#channel;
   }
 
   /**
-   * Calls `listener` if the channel fails. This connection, or one of its lanes, can be lost while the session lives, and
+   * Calls `listener` if the channel fails. This connection can be lost while the session lives, and
    * a sender that waits for `memory-taken` would never notice.
    */
   onLoss(listener: (error: unknown) => void): void {
@@ -108,6 +103,6 @@ export class MemoryConnection {
 
   async #close(): Promise<void> {
     await this.#channel?.close(AbortSignal.timeout(CLOSE_TIMEOUT_MS)).catch(() => undefined);
-    await this.bulk.close();
+    await this.connection.close().catch(() => undefined);
   }
 }

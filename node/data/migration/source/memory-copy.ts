@@ -12,15 +12,15 @@ import { unpacked } from "../../../../protocol/travelling-state.ts";
 import { untilAborted } from "../../../../storage/turns.ts";
 import type { HopReport, Progress } from "../../../contract/api.ts";
 import type { OutgoingMemory } from "../../../hypervisors/hypervisor.ts";
+import type { Connection } from "../../../transport/network.ts";
 import type { MemoryFile } from "../../domains/copies/kept-memory.ts";
-import { BulkConnection } from "../../transfer/connection.ts";
-import { lengthOf } from "../../transfer/outbox.ts";
+import { framesAhead, type Link } from "../../transfer/packing/level.ts";
 import { hasMemoryForLong } from "../../transfer/packing/zstd-stream.ts";
 import { hasProvedFast, isFasterThanTagging, isSlow, paceFrom } from "../../transfer/slow-link.ts";
 import { wait } from "../../transfer/stall-watch.ts";
 import { agreedBanks, BANK_BYTES, banksFor } from "../page-cache.ts";
 import { rehearseHandover } from "../rehearsal.ts";
-import type { PackFrame, Session } from "../session.ts";
+import type { Session } from "../session.ts";
 import { ChangesChoice } from "./changes-choice.ts";
 import type { DestinationLink } from "./destination-link.ts";
 import { FreezeJudge } from "./freeze-judge.ts";
@@ -281,10 +281,10 @@ export class MemoryCopy {
   }
 
   /** The memory connection, if the guest is running and more than one chunk is waiting to be sent. */
-  get busyConnection(): BulkConnection | undefined {
+  get busyConnection(): Connection | undefined {
     const isCopying = this.#lastPhase === "memory-copy" && this.#link.session !== undefined;
     return isCopying && (this.#stream?.relay.leftBytes ?? 0) > MEMORY_CHUNK_SIZE_MAX
-      ? this.#connection?.bulk
+      ? this.#connection?.connection
       : undefined;
   }
 
@@ -317,39 +317,40 @@ export class MemoryCopy {
     const { session } = this.#link;
     const stream = this.#stream;
     if (session === undefined || stream === undefined) return undefined;
-    const { context, deps, limiter, machine, packer, stopping } = this.#run;
+    const { context, limiter, machine, packer, stopping } = this.#run;
     const { migration } = context;
     try {
       // Send the keys in each session, because an earlier one may have lost them.
       this.#sendKeys(session);
       const dialled = await this.#dial.take();
       if (dialled === undefined) return undefined;
-      const bulk = new BulkConnection(dialled, { lanes: deps.lanes });
       // Ignore the error: the connection's loss is noticed by those who send on it.
       dialled.ping(stopping).then(
         (ms) => stream.gauge.answered(ms),
         () => undefined,
       );
-      const connection = new MemoryConnection(bulk);
+      const connection = new MemoryConnection(dialled);
       this.#connection = connection;
-      this.#link.opened("memory", bulk);
-      // Report bytes only during the memory copy: opening a lane (parallel connection) would slow the freeze.
-      const leftBytes = (): number => (this.#lastPhase === "memory-copy" ? context.domain.memoryBytes : 0);
+      this.#link.opened("memory", dialled);
       const opening = { type: "memory-open", migration, attempt, offset } as const;
-      const channel = await connection.open(opening, { limiter, leftBytes }, stopping);
+      const channel = await connection.open(opening, stopping);
       connection.onLoss((error) => {
         if (isBeforeHandover(machine.state)) session.end(toError(error));
       });
       // Also use the speed of the disk's connection: it takes the same route, and has been measured for longer.
-      const way = { pace: () => paceFrom(bulk.pace(), this.#link.pace) };
+      const way: Link = {
+        pace: () => paceFrom(dialled.pace(), this.#link.pace),
+        linkLimit: () => dialled.linkLimit?.() ?? this.#link.connection?.linkLimit?.(),
+        hasPipeline: dialled.hasPipeline === true,
+      };
       stream.gauge.interrupted();
       stream.judge.goOn();
-      const pack: PackFrame = async (frame, options) => {
-        const packed = await packer.pack(frame, way, options);
-        stream.gauge.sent(lengthOf(packed));
-        return packed;
-      };
-      void stream.relay.sendOn(channel, offset, pack, bulk.lanes);
+      void stream.relay.sendOn(channel, offset, {
+        pack: (frame, options) =>
+          packer.pack(frame, way, options).finally(() => this.#run.deps.faults.point("memory-sending")),
+        onPacked: (frameBytes, end) => stream.gauge.sent(frameBytes, end),
+        aheadMax: () => framesAhead(way, limiter),
+      });
     } catch (error) {
       // A session cannot go on without its memory stream. End the session; the next one tries again.
       session.end(toError(error));

@@ -61,12 +61,12 @@ export class MemoryGauge {
     this.#roundTripMs = Math.min(this.#roundTripMs ?? roundTripMs, roundTripMs);
   }
 
-  /** Call this for each frame of the stream, with its length on the wire. */
-  sent(frameBytes: number): void {
+  /** Call this for each frame of the stream, with its length on the wire and the offset at which it ends. */
+  sent(frameBytes: number, streamBytes = this.#offsets.sentBytes): void {
     const ms = this.#deps.nowMs();
     this.#busySinceMs ??= ms;
     const wireBytes = this.#lastSent.wireBytes + frameBytes;
-    this.#frames.push({ ms, streamBytes: this.#offsets.sentBytes, wireBytes });
+    this.#frames.push({ ms, streamBytes, wireBytes });
   }
 
   /** Call this when the destination has taken more of the stream. */

@@ -4,17 +4,13 @@
  * waits; the guest runs on.
  */
 
-import {
-  LONG_CHUNK_SIZE_MAX,
-  MEMORY_CHUNK_SIZE_MAX,
-  WIDE_DATA_SIZE_MAX,
-} from "../../../../protocol/limits.ts";
-import { recycle, takeBuffer } from "../../../../storage/blocks/lane-buffers.ts";
-import { freeFrame, lasting } from "../../../hypervisors/frame-buffers.ts";
+import { LONG_CHUNK_SIZE_MAX, MEMORY_CHUNK_SIZE_MAX } from "../../../../protocol/limits.ts";
+import type { Frame } from "../../../../protocol/wire.ts";
+import { hold, recycle, takeBuffer } from "../../../../storage/blocks/bulk-buffers.ts";
 import type { OutgoingMemory } from "../../../hypervisors/hypervisor.ts";
 import type { Channel } from "../../../transport/network.ts";
 import { codec } from "../../transfer/codec.ts";
-import type { SendingChannel } from "../../transfer/lanes/sending-channel.ts";
+import { FrameQueue } from "../../transfer/frame-queue.ts";
 import { lengthOf } from "../../transfer/outbox.ts";
 import { PackingStream } from "../../transfer/packing/zstd-stream.ts";
 import type { RateLimiter } from "../../transfer/rate-limiter.ts";
@@ -27,11 +23,6 @@ import type { MemoryPages } from "./memory-pages.ts";
  * link, at most this much is sent again.
  */
 const RETAINED_BYTES_MAX = 16 << 20;
-/** With this much in flight, lanes have work, so the next message can wait until it is wide. */
-const BUSY_BYTES = RETAINED_BYTES_MAX / 4;
-
-/** A shorter message may not take a lane, and then nothing would return a lane's buffer. */
-const LANE_BUFFER_BYTES_MIN = 32 << 10;
 
 /**
  * Before a freeze, the bytes in flight are limited to what the link carries in this time. With a lower limit, the
@@ -65,6 +56,15 @@ export type MemoryRelayHooks = {
   pages?: MemoryPages | false | undefined;
 };
 
+export type SendOptions = {
+  /** Returns what to send instead of a frame. */
+  pack?: PackFrame;
+  /** Called in the order of the frames, with a frame's length on the wire and the stream offset at which it ends. */
+  onPacked?: (frameBytes: number, end: number) => void;
+  /** How many frames may be compressed while another one is sent. */
+  aheadMax?: () => number;
+};
+
 type Chunk = { offset: number; data: Uint8Array };
 
 export class MemoryRelay {
@@ -74,11 +74,10 @@ export class MemoryRelay {
   readonly #limiter: RateLimiter;
   readonly #pages: MemoryPages | undefined;
   readonly #isWindowFull: () => boolean;
-  readonly #retained: (Chunk & { endsFrame: boolean })[] = [];
+  readonly #retained: (Chunk & { release(): void })[] = [];
   /** Present limit of the bytes that are kept. When it is reached, the hypervisor's stream has to wait. */
   #window = RETAINED_BYTES_MAX;
   #isNarrow = false;
-  #isFirstPass = true;
   /** How fast the destination's hypervisor takes the stream: the best of the latest measurements. */
   #rate = { sinceMs: 0, bytes: 0, bytesPerMs: 0 };
   /** The stream's length so far: how many bytes the hypervisor has produced. */
@@ -132,70 +131,64 @@ export class MemoryRelay {
   /** Reads the hypervisor's stream until it ends. Rejects if the stream fails. */
   async produce(): Promise<void> {
     for await (const bytes of this.#source.stream) {
+      const release = hold([bytes]);
+      recycle(bytes);
       this.#pages?.see({ offset: this.#produced, data: bytes });
       const chunkBytes = Math.min(this.#chunkBytesMax(), this.#limiter.pieceBytesMax);
       for (let from = 0; from < bytes.length; from += chunkBytes) {
         const data = bytes.subarray(from, from + chunkBytes);
-        this.#retained.push({ offset: this.#produced, data, endsFrame: from + data.length === bytes.length });
+        this.#retained.push({ offset: this.#produced, data, release: hold([data]) });
         this.#produced += data.length;
         this.#wakeUp();
         while (this.#isFull() && !this.#stopped) await this.#change();
       }
+      release();
       if (this.#stopped) return;
     }
   }
 
-  /**
-   * Sends the stream from `offset` on, until the channel is lost or a newer one replaces it. `pack` returns what to
-   * send instead of a frame. `lanes` says at any time whether the channel has lanes.
-   */
-  async sendOn(
-    channel: Channel,
-    offset: number,
-    pack: PackFrame = async (frame) => frame,
-    lanes: Pick<SendingChannel, "hasLanes" | "wideLanes"> = { hasLanes: false, wideLanes: 0 },
-  ): Promise<void> {
-    const packing = new PackingStream();
+  /** Sends the stream from `offset` on, until the channel is lost or a newer one replaces it. */
+  async sendOn(channel: Channel, offset: number, options: SendOptions = {}): Promise<void> {
+    const { pack = async (frame) => frame, onPacked, aheadMax = () => 1 } = options;
+    const stream = new PackingStream();
+    const queue = new FrameQueue(channel, { limiter: this.#limiter, aheadMax });
     this.#channel = channel;
     this.forget(offset);
     this.#restart(offset);
-    const allocate = (bytes: number): Uint8Array =>
-      bytes >= LANE_BUFFER_BYTES_MIN && lanes.hasLanes ? takeBuffer(bytes) : Buffer.allocUnsafeSlow(bytes);
-    /** The next frame is compressed while the last one is sent. */
-    let sending = Promise.resolve();
+    let packed: Promise<Frame> = Promise.resolve([]);
     try {
       while (this.#channel === channel && !this.#stopped) {
-        const isWide = this.#isFirstPass && this.#pages?.mayLeaveOut() !== true && lanes.wideLanes > 0;
-        const chunk = isWide ? this.#nextWideChunk() : this.#nextChunk();
+        const chunk = this.#nextChunk();
         if (chunk === undefined) {
-          await Promise.all([this.#change(), sending]);
+          // Do not wait for the queue, but notice if it fails.
+          const changed = this.#change();
+          await Promise.race([changed, queue.drained().then(() => changed)]);
           continue;
         }
-        this.#sent = chunk.offset + chunk.data.length;
-        const message = this.#pages?.messageOf(chunk, allocate) ?? ({ type: "memory", ...chunk } as const);
+        const end = chunk.offset + chunk.data.length;
+        this.#sent = end;
+        const message = this.#pages?.messageOf(chunk, takeBuffer) ?? ({ type: "memory", ...chunk } as const);
         this.#onSent?.(chunk.data.length, message.type === "memory-kept" ? message.pages.length : 0);
         // What was left out does not fill the link, so the hypervisor may produce more.
         if (message.type !== "memory") this.#wakeUp();
-        // After a lost link, the destination may take a chunk from the old channel while this one still queues it.
-        const data = lasting(message.data, allocate);
-        const frames = codec.encode({ ...message, data }, { isSparse: true });
+        const frames = codec.encode(message, { isSparse: true });
         const reached = this.#pages?.reached();
         for (const whole of reached === undefined ? frames : [...frames, ...codec.encode(reached)]) {
-          const frame = await pack(whole, { stream: packing, hasChanges: message.type === "memory-changes" });
-          // A compressed frame has a buffer of its own.
-          if (frame !== whole && whole === frames.at(-1)) recycle(data);
-          const wait = this.#limiter.take(lengthOf(frame));
-          if (wait !== undefined) await wait;
-          await sending;
-          sending = channel.send(frame);
-          // Avoids an unhandled rejection. The error is thrown when the next frame is ready.
-          sending.catch(() => undefined);
+          // After a lost link, the destination may take a chunk from the old channel while this one still queues it.
+          const release = hold(whole);
+          const packing = pack(whole, { stream, hasChanges: message.type === "memory-changes" });
+          packed = Promise.allSettled([packed, packing]).then(async () => {
+            const frame = await packing;
+            onPacked?.(lengthOf(frame), end);
+            return frame;
+          });
+          await queue.add(packed, release);
         }
       }
     } catch (error) {
       if (this.#channel === channel && !this.#stopped) this.#onLost(error);
     } finally {
-      packing.close();
+      stream.close();
     }
   }
 
@@ -205,7 +198,6 @@ export class MemoryRelay {
    * flight.
    */
   shorten(): void {
-    this.#isFirstPass = false;
     this.#wakeUp();
     if (!this.#isNarrow) this.#window = Math.min(RETAINED_BYTES_MAX, this.#standstillBytes());
   }
@@ -242,7 +234,7 @@ export class MemoryRelay {
     this.#measure();
     const kept = this.#retained.findIndex((chunk) => endOf(chunk) > this.#taken);
     const dropped = kept < 0 ? this.#retained.length : kept;
-    for (const { data, endsFrame } of this.#retained.splice(0, dropped)) if (endsFrame) freeFrame(data);
+    for (const { release } of this.#retained.splice(0, dropped)) release();
     this.#next = Math.max(0, this.#next - dropped);
     // After a lost link, the destination may still take bytes that came over the old one. They have just been dropped
     // here, so do not send them again.
@@ -312,20 +304,6 @@ export class MemoryRelay {
     }
     const whole = { offset: part.offset, data: joined(parts, length) };
     return { ...whole, data: whole.data.subarray(0, this.#pages.lengthOf(whole)) };
-  }
-
-  /** Joins the unsent chunks in a lane's buffer. A lane needs that copy anyway, because the chunks are kept. */
-  #nextWideChunk(): Chunk | undefined {
-    const offset = this.#sent;
-    const length = Math.min(this.#produced - offset, WIDE_DATA_SIZE_MAX);
-    if (length < WIDE_DATA_SIZE_MAX && offset - this.#taken >= BUSY_BYTES) return undefined;
-    if (length < MEMORY_CHUNK_SIZE_MAX) return this.#nextChunk();
-    const data = takeBuffer(length);
-    for (const chunk of this.#retained) {
-      const [from, to] = [Math.max(offset, chunk.offset), Math.min(offset + length, endOf(chunk))];
-      if (from < to) data.set(chunk.data.subarray(from - chunk.offset, to - chunk.offset), from - offset);
-    }
-    return { offset, data };
   }
 
   #measure(): void {

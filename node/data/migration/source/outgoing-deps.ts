@@ -17,7 +17,6 @@ import type { Hooks } from "../../hooks/hooks.ts";
 import type { Freezer } from "../../quiesce/freezer.ts";
 import type { Replication } from "../../replication/replication.ts";
 import type { GuardDeps } from "../../transfer/block-reader.ts";
-import type { HostLanes } from "../../transfer/lanes/host-lanes.ts";
 import type { ReadGuardDeps } from "../../transfer/read-guard.ts";
 import type { VersionGate } from "../../version-gate.ts";
 import type { Turn } from "../turn.ts";
@@ -27,7 +26,6 @@ export type OutgoingDeps = DataDeps<
   "self" | "hostName" | "metadata" | "clock" | "log" | "faults" | "changed"
 > & {
   network: VersionGate;
-  lanes: HostLanes;
   domains: HostDomains;
   cores: SpareCores;
   limits: Pick<

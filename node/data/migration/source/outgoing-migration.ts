@@ -241,7 +241,6 @@ export class OutgoingMigration {
         network: {
           dial: (...to) => (this.state.phase === "negotiating" ? network : network.ungated).dial(...to),
         },
-        lanes: this.#deps.lanes,
         hypervisor: domains.hypervisor(context.domain.hypervisor),
         attachment,
         clock,

@@ -19,7 +19,6 @@ import type { Attachment } from "../../attachment/attachment.ts";
 import type { DataDeps } from "../../deps.ts";
 import type { KeptMemory } from "../../domains/copies/kept-memory.ts";
 import type { ComparisonGuard } from "../../transfer/block-reader.ts";
-import type { HostLanes } from "../../transfer/lanes/host-lanes.ts";
 import type { Packer } from "../../transfer/packing/packer.ts";
 import type { RateLimiter } from "../../transfer/rate-limiter.ts";
 import type { ReadGuard } from "../../transfer/read-guard.ts";
@@ -33,7 +32,6 @@ export type Resting = { leaves(): Promise<void>; stays(): Promise<void> };
 
 export type SourceDeps = DataDeps<"clock" | "log" | "faults"> & {
   network: Pick<Network, "dial">;
-  lanes?: HostLanes;
   hypervisor: Hypervisor;
   attachment: Attachment;
   cores: SpareCores;

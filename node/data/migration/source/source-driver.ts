@@ -19,6 +19,7 @@ import type {
 import { hasEnded, isBeforeHandover, step } from "../../../../protocol/source.ts";
 import { BLOCK_SIZE_BYTES, blockCountOf } from "../../../../protocol/units.ts";
 import type { BlockStore } from "../../../../storage/blocks/block-store.ts";
+import { takeBuffer } from "../../../../storage/blocks/bulk-buffers.ts";
 import { allocatedNonZeroBlocks } from "../../../../storage/blocks/digests.ts";
 import { overridden } from "../../../system/overridden.ts";
 import {
@@ -48,10 +49,11 @@ import type { Refusal } from "./refusal.ts";
 import type { SourceDeps, SourceOptions, SourceRun } from "./source-deps.ts";
 import { SourceMeter } from "./source-figures.ts";
 import { TravellingReplication } from "./travelling-replication.ts";
-import { wideWindow } from "./wide-window.ts";
 
 /** With fewer blocks, a message would compress badly. */
 const MESSAGE_BLOCKS_MIN = 16;
+/** The default of `migration.inFlightBlocksMax` grows on a fast link. Any other value is the operator's choice. */
+const WINDOW_BLOCKS = { usual: 4096, fast: 8192 } as const;
 const PLAN_EVERY_MS = 1000;
 
 type BlocksRequest = Parameters<typeof readBlocks>[1];
@@ -133,7 +135,7 @@ export class SourceDriver {
     return this.#machine.state;
   }
 
-  /** Returns the context, adapted to the phase, to the lanes, to the present bandwidth limit and to the deadline. */
+  /** Returns the context, adapted to the phase, to the link, to the present bandwidth limit and to the deadline. */
   #contextIn({ phase }: SourceState): SourceContext {
     const { pieceBytesMax } = this.#limiter;
     const { writeSlowdownMax = 0 } = this.context;
@@ -144,11 +146,12 @@ export class SourceDriver {
       const { inFlightBlocksMax, messageBlocksMax } = this.#pushes;
       return { ...this.context, inFlightBlocksMax, messageBlocksMax: Math.min(blocks, messageBlocksMax) };
     }
-    const lanes = phase === "pre-copy" ? (this.#link.connection?.lanes.wideLanes ?? 0) : 0;
-    if (!isSlowed && !areSmall && lanes === 0) return this.context;
+    const isGrown =
+      phase === "pre-copy" && this.context.inFlightBlocksMax === WINDOW_BLOCKS.usual && this.#link.isFast;
+    if (!isSlowed && !areSmall && !isGrown) return this.context;
     return {
       ...this.context,
-      ...(lanes > 0 && wideWindow(this.context.inFlightBlocksMax, lanes)),
+      ...(isGrown && { inFlightBlocksMax: WINDOW_BLOCKS.fast }),
       ...(areSmall && { messageBlocksMax: blocks }),
       ...(isSlowed && { writeSlowdownMax: this.#writeSlowdown }),
     };
@@ -446,8 +449,10 @@ export class SourceDriver {
    */
   async #read(request: BlocksRequest, withhold?: (blocks: BlockBitmap) => void): Promise<Blocks | undefined> {
     const { vbd } = request;
+    // From the freeze on a guest may wait, and a thread would only delay a read from the cache.
+    const isBulk = this.state.phase === "pre-copy" || this.state.phase === "memory-copy";
     const read = (store: Readable): Promise<Blocks> =>
-      readBlocks(store, request, this.#link.connection?.allocate);
+      readBlocks(store, request, isBulk ? takeBuffer : undefined);
     this.#readsOpen += 1;
     try {
       if (!this.rounds.isDirect) return await read(this.#storeOf(vbd));

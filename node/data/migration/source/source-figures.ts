@@ -6,7 +6,7 @@ import type { SourceEvent, SourceState } from "../../../../protocol/source.ts";
 import { BLOCK_SIZE_BYTES, type BlockRun } from "../../../../protocol/units.ts";
 import type { HopReport, Progress } from "../../../contract/api.ts";
 import type { Clock } from "../../../system/clock.ts";
-import type { BulkConnection } from "../../transfer/connection.ts";
+import type { Connection } from "../../../transport/network.ts";
 import { Bottleneck } from "./bottleneck.ts";
 import { DiskPasses } from "./disk-passes.ts";
 import { RepeatedBlocks } from "./repeated-blocks.ts";
@@ -36,7 +36,7 @@ export class SourceMeter {
   #frozenAtMs: number | undefined;
   #resumedAtMs: number | undefined;
   #endedAtMs: number | undefined;
-  readonly #connections = { disk: [] as BulkConnection[], memory: [] as BulkConnection[] };
+  readonly #connections = { disk: [] as Connection[], memory: [] as Connection[] };
   readonly #passes = new DiskPasses();
   /** How many bytes of disk and memory were sent, as counted before they were compressed. */
   readonly #contentBytes = { disk: 0, memory: 0 };
@@ -67,7 +67,7 @@ export class SourceMeter {
     return this.#counts;
   }
 
-  connected(kind: "disk" | "memory", connection: BulkConnection): void {
+  connected(kind: "disk" | "memory", connection: Connection): void {
     this.#connections[kind].push(connection);
   }
 
@@ -258,7 +258,7 @@ export class SourceMeter {
   }
 
   #connectionsMax(kind: "disk" | "memory"): number {
-    return this.#connections[kind].reduce((most, { lanes }) => Math.max(most, 1 + lanes.lanesMax), 0);
+    return Math.min(1, this.#connections[kind].length);
   }
 
   #bytes(kind: "disk" | "memory"): number {

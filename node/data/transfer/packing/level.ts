@@ -1,100 +1,64 @@
-/**
- * Chooses how much to compress the data of a migration: more on a slower link, and only as far as this host has spare
- * processor cores.
- */
+/** Chooses whether to compress bulk data, and how strongly. Compression saves time only while the link is the limit. */
 
-/**
- * Levels of zstd, the strongest first. `bytesPerSecond`: how much of an operating system's image one core compresses.
- */
+import { coreSlowness } from "../../../system/core-speed.ts";
+import type { Connection } from "../../../transport/network.ts";
+import type { RateLimiter } from "../rate-limiter.ts";
+import { isSlow } from "../slow-link.ts";
+import { PACKING_THREADS } from "./zstd.ts";
+
+/** Levels of zstd, the strongest first. `bytesPerSecond`: how much of an operating system's image one core compresses. */
 const LEVELS = [
   { level: 8, bytesPerSecond: 60e6 },
   { level: 5, bytesPerSecond: 110e6 },
   { level: 3, bytesPerSecond: 250e6 },
   { level: 1, bytesPerSecond: 390e6 },
 ] as const;
-
 const FASTEST = LEVELS.at(-1)!;
+export const FASTEST_LEVEL = FASTEST.level;
 
-/**
- * If a link carries more than this share of what a core compresses at the fastest level, compression saves no time.
- */
-const LINK_SHARE_MAX = 0.75;
-/**
- * Compressed data is assumed to be this many times shorter. So this many times the link's rate has to be compressed.
- */
+/** If a link carries more than this share of what all threads compress, compression saves no time. */
+const LINK_SHARE_MAX = 0.6;
+/** Compressed data is assumed to be this many times shorter. So this many times the link's rate has to be compressed. */
 const GAIN = 3;
 /**
- * A stronger level than the fastest one is only used if it takes at most this much of a core. It saves only a few
- * percent more, which is not worth a whole core.
+ * A stronger level saves only a few percent more. It may take `spareShare` of the spare cores, but always `min` of a core,
+ * and never more than `max`.
  */
-const CORES_MAX = 0.5;
-/** Compression may use this share of the spare cores. The rest is for guests that need more processor time later. */
-const SPARE_SHARE_MAX = 0.7;
-/**
- * Compression may always use this much of a core, even on a busy host. On a slow link this is enough, and without
- * compression the migration would take longer, and disturb the host for longer.
- */
-const CORES_FREE = 0.2;
+const CORES = { min: 0.2, spareShare: 0.7, max: 0.5 } as const;
 
-/**
- * On a busy host, a frame waits for its thread, which takes as long for a fast level as for a strong one. So a long
- * wait says little about the level, and `slowness` never gets larger than this.
- */
-const SLOWNESS_MAX = 8;
+export type Link = Pick<Connection, "pace" | "linkLimit" | "hasPipeline">;
+type Limiter = Pick<RateLimiter, "bytesPerSecond">;
 
-/** Compress only if the spare cores suffice for this share of the frames. Fewer would save too little time. */
-const FRAMES_SHARE_MIN = 0.3;
+/** Returns the bytes per second of a thin link, on which the size of the data matters most; undefined for another link. */
+export function thinRateOf(link: Link, limiter: Limiter, slowness = coreSlowness()): number | undefined {
+  const bytesPerSecond = Math.min(link.pace()?.bytesPerSecond ?? Infinity, limiter.bytesPerSecond);
+  return isSlow({ bytesPerSecond }, limiter, slowness) ? bytesPerSecond : undefined;
+}
 
-export type Circumstances = {
-  linkBytesPerSecond: number;
-  spareCores: number;
-  /** How many times longer compression takes now than it would on a free core. */
-  slowness: number;
-};
-
-/** `level` is zstd's. `share`: which part of the frames to compress. The others are sent as they are. */
-export type Compression = { level: number; share: number };
-
-/** Returns how to compress the frames; undefined if all should be sent as they are. */
-export function compressionFor({
-  linkBytesPerSecond,
-  spareCores,
-  slowness,
-}: Circumstances): Compression | undefined {
-  const fastLink = FASTEST.bytesPerSecond * LINK_SHARE_MAX;
-  if (linkBytesPerSecond > fastLink) return undefined;
-  const fit = LEVELS.find((candidate) => {
-    const cores = Math.min(1, (GAIN * linkBytesPerSecond) / candidate.bytesPerSecond);
-    const isSpare = cores <= Math.max(CORES_FREE, spareCores * SPARE_SHARE_MAX);
-    if (candidate === FASTEST) return isSpare && linkBytesPerSecond * slowness <= fastLink;
-    return isSpare && cores * slowness <= CORES_MAX;
-  });
-  if (fit !== undefined) return { level: fit.level, share: 1 };
-  const share = shareFor({ linkBytesPerSecond, spareCores, slowness });
-  return share < FRAMES_SHARE_MIN ? undefined : { level: FASTEST.level, share };
+/** Returns how many frames a sender should read and compress ahead of the one that it sends. */
+export function framesAhead(link: Link, limiter: Limiter): number {
+  // Frames that are made before the link is measured stay uncompressed, and a thin link would need long for them.
+  const bytesPerSecond = link.linkLimit?.() || (link.pace()?.bytesPerSecond ?? 0);
+  return isSlow({ bytesPerSecond }, limiter) ? 1 : PACKING_THREADS + 2;
 }
 
 /**
- * Returns which share of the frames can be compressed while the link is busy with the others. So the link never waits
- * for compression, and compression uses no more than the spare cores.
+ * Returns zstd's level; undefined to send the data as it is. `slowness`: how many times slower this host's processor is
+ * than the one on which the levels were measured.
  */
-function shareFor({ linkBytesPerSecond, spareCores, slowness }: Circumstances): number {
-  const packing = slowness / FASTEST.bytesPerSecond;
-  const sending = 1 / linkBytesPerSecond;
-  const share = Math.min(1, sending / (packing + sending * (1 - 1 / GAIN)));
-  const cores = (share * packing) / (sending * (1 - share + share / GAIN));
-  return share * Math.min(1, (spareCores * SPARE_SHARE_MAX) / cores);
-}
-
-/** Returns the new slowness after a frame took `tookMs`, and would have needed `neededMs` on a free core. */
-export function slownessAfter(slowness: number, took: { tookMs: number; neededMs: number }): number {
-  const now = Math.min(SLOWNESS_MAX, Math.max(1, took.tookMs / took.neededMs));
-  return slowness + (now - slowness) / 4;
-}
-
-/** Returns the new slowness after a frame that was not compressed, and so did not show how slow compression is now. */
-export function fadedSlowness(slowness: number): number {
-  return slowness + (1 - slowness) / 32;
+export function levelFor(
+  link: Link,
+  limiter: Limiter,
+  { spareCores = 1, slowness = coreSlowness() } = {},
+): number | undefined {
+  const thinRate = thinRateOf(link, limiter, slowness);
+  if (thinRate === undefined) {
+    const limit = Math.min(link.linkLimit?.() ?? Infinity, limiter.bytesPerSecond) * slowness;
+    return limit <= PACKING_THREADS * FASTEST.bytesPerSecond * LINK_SHARE_MAX ? FASTEST.level : undefined;
+  }
+  const cores = Math.min(CORES.max, Math.max(CORES.min, spareCores * CORES.spareShare));
+  const fit = LEVELS.find(({ bytesPerSecond }) => GAIN * thinRate * slowness <= cores * bytesPerSecond);
+  return (fit ?? FASTEST).level;
 }
 
 /** Returns how many milliseconds a free core needs to compress this many bytes. */

@@ -1,22 +1,21 @@
 /**
- * Compresses the frames of one migration where that saves time: on a link that is slower than a core can compress, for
- * data that shrinks, while this host has cores to spare.
+ * Compresses the frames of one transfer while the link is the limit. On a thin link they form one stream, which is
+ * shorter. On any other, each is compressed by itself, so that several threads can work at once.
  */
 
 import { FRAME_BODY_SIZE_MAX } from "../../../../protocol/limits.ts";
 import type { Ability } from "../../../../protocol/messages.ts";
 import type { Codec, Frame } from "../../../../protocol/wire.ts";
+import { inOnePiece, recycle } from "../../../../storage/blocks/bulk-buffers.ts";
 import type { Clock } from "../../../system/clock.ts";
 import { coreSlowness } from "../../../system/core-speed.ts";
 import type { SpareCores } from "../../../system/spare-cores.ts";
-import type { Connection, Pace } from "../../../transport/network.ts";
-import { lengthOf } from "../outbox.ts";
+import { sizeOf } from "../../../transport/framing.ts";
 import type { RateLimiter } from "../rate-limiter.ts";
 import { isSlow } from "../slow-link.ts";
-import { compressionFor, fadedSlowness, millisecondsOf, slownessAfter } from "./level.ts";
-import { LinkProbe } from "./link-probe.ts";
+import { FASTEST_LEVEL, type Link, levelFor, millisecondsOf, thinRateOf } from "./level.ts";
 import { HAS_ZSTD, isCompressible, pack } from "./zstd.ts";
-import { hasMemoryForLong, type PackingStream } from "./zstd-stream.ts";
+import { hasMemoryForLong, type PackingSettings, type PackingStream } from "./zstd-stream.ts";
 
 /** Every host has these. A source of 0.6.0 still uses each of them only if the destination announces it. */
 const STANDARD_ABILITIES: readonly Ability[] = [
@@ -54,6 +53,12 @@ const FRAME_BYTES_MIN = 8 << 10;
 /** The minimum size for compressing page deltas. They are small and similar, and a freeze may wait for thousands. */
 const CHANGES_BYTES_MIN = 256;
 
+/**
+ * While a link waits for compression, the kernel measures the compression, and the link would seem thin for ever. So if
+ * that takes `share` of a period, the link does not count as thin for `pauseMs`.
+ */
+const OUTRUN = { periodMs: 250, share: 0.65, pauseMs: 3_000 } as const;
+
 export type PackerDeps = {
   clock: Clock;
   cores: SpareCores;
@@ -63,24 +68,17 @@ export type PackerDeps = {
   codec: Codec;
 };
 
-export type PackOptions = { stream?: PackingStream | undefined; readMs?: number; hasChanges?: boolean };
+export type PackOptions = { stream?: PackingStream | undefined; hasChanges?: boolean };
 
 export class Packer {
   readonly #deps: PackerDeps;
   readonly #coreSlowness: number;
-  /**
-   * True if a frame may be sent uncompressed just to measure the link. Set this to false while a guest waits for later
-   * frames.
-   */
-  mayTry = true;
   #isUnderstood = false;
   #areStreamsUnderstood = false;
   #mayBeLong = false;
-  #slowness = 1;
-  /** One probe for each connection: the disk and the memory use separate connections. */
-  readonly #probes = new WeakMap<object, LinkProbe>();
-  /** Selects the frames to compress. Each frame adds `Compression.share`, and is compressed if the sum reaches 1. */
-  #due = 0;
+  #hasLastShrunk = false;
+  #period = { sinceMs: Number.NEGATIVE_INFINITY, busyMs: 0 };
+  #outrunUntilMs = Number.NEGATIVE_INFINITY;
 
   constructor(deps: PackerDeps) {
     this.#deps = deps;
@@ -98,97 +96,72 @@ export class Packer {
   }
 
   /**
-   * Returns what to send on `connection` instead of `frame`, which may be the frame itself. With a `stream`, the frames
-   * have to be sent in the order of the calls, because each may refer to those before it. `readMs`: how long it took to
-   * read the frame's contents.
+   * Returns what to send on `link` instead of `frame`. If that is another frame, recycles the buffers of this one. With a
+   * `stream`, the frames have to be sent in the order of the calls, because each may refer to those before it.
    */
-  async pack(
-    frame: Frame,
-    connection: Pick<Connection, "pace">,
-    { stream, readMs = 0, hasChanges = false }: PackOptions = {},
-  ): Promise<Frame> {
-    const sizeBytes = lengthOf(frame);
+  async pack(frame: Frame, link: Link, { stream, hasChanges = false }: PackOptions = {}): Promise<Frame> {
+    const { clock, cores, limiter } = this.#deps;
+    const slowness = this.#coreSlowness;
+    const sizeBytes = sizeOf(frame);
     const bytesMin = hasChanges ? CHANGES_BYTES_MIN : FRAME_BYTES_MIN;
     if (!this.#isUnderstood || sizeBytes < bytesMin || sizeBytes > FRAME_BODY_SIZE_MAX) return frame;
-    const link = connection.pace();
-    if (sizeBytes < FRAME_BYTES_MIN && !isSlow(link, this.#deps.limiter, this.#coreSlowness)) return frame;
-    const probe = this.#probeOf(connection);
-    const { packed, tookMs } = probe.next(this.#worthATry(link), { sizeBytes, readMs })
-      ? { packed: frame, tookMs: 0 }
-      : await this.#compressed(frame, link, stream);
-    probe.ready(tookMs === 0 ? 0 : tookMs + readMs);
+    const pace = link.pace();
+    const measured = { pace: () => pace, linkLimit: () => link.linkLimit?.() };
+    if (sizeBytes < FRAME_BYTES_MIN && !isSlow(pace, limiter, slowness)) return frame;
+    const beganMs = clock.nowMs();
+    const isOutrun = beganMs < this.#outrunUntilMs;
+    const chosen = levelFor(measured, limiter, { spareCores: cores.count, slowness });
+    if (chosen === undefined) return frame;
+    const level = isOutrun ? FASTEST_LEVEL : chosen;
+    const isThin = !isOutrun && thinRateOf(measured, limiter, slowness) !== undefined;
+    const inStream = isThin && this.#areStreamsUnderstood ? stream : undefined;
+    const isLong = this.#mayBeLong && isSlow(pace, limiter, slowness);
+    const packed = await (inStream === undefined
+      ? this.#alone(frame, level, link)
+      : this.#inStream(frame, inStream, { level, isLong }));
+    if (packed === undefined) return frame;
+    cores.used(millisecondsOf(sizeBytes, level) * slowness);
+    if (isThin && pace?.isAtLeast && pace.bytesPerSecond < limiter.bytesPerSecond) this.#waitedSince(beganMs);
+    frame.forEach(recycle);
     return packed;
   }
 
-  /**
-   * Returns `link` if probing its speed is allowed and useful; undefined if not, as when the rate limit is below that
-   * speed.
-   */
-  #worthATry(link: Pace | undefined): Pace | undefined {
-    const isLimited = link !== undefined && this.#deps.limiter.bytesPerSecond <= link.bytesPerSecond;
-    return this.mayTry && !isLimited ? link : undefined;
+  async #alone(frame: Frame, level: number, { hasPipeline = false }: Link): Promise<Frame | undefined> {
+    // A sample costs the event loop time, and most frames are like the one before.
+    if (!this.#hasLastShrunk && !isCompressible(longestOf(frame))) return undefined;
+    const bytes = inOnePiece(frame);
+    const data = await pack(bytes, level);
+    this.#hasLastShrunk = data !== undefined;
+    const message = data && ({ type: "packed", sizeBytes: bytes.length, data } as const);
+    return message && this.#deps.codec.encode(message, { isSparse: hasPipeline })[0];
   }
 
-  /** Compresses the frame if that saves time. `tookMs`: how long compression took; 0 if it was not tried. */
-  async #compressed(
+  async #inStream(
     frame: Frame,
-    link: Pace | undefined,
-    stream: PackingStream | undefined,
-  ): Promise<{ packed: Frame; tookMs: number }> {
-    const sizeBytes = lengthOf(frame);
-    const { codec, cores, limiter } = this.#deps;
-    const asItIs = { packed: frame, tookMs: 0 };
-    const inStream = this.#areStreamsUnderstood ? stream : undefined;
-    const isLong = inStream !== undefined && this.#mayBeLong && isSlow(link, limiter, this.#coreSlowness);
-    const pace = Math.min(link?.bytesPerSecond ?? Number.POSITIVE_INFINITY, limiter.bytesPerSecond);
-    const compression = compressionFor({
-      linkBytesPerSecond: pace * this.#coreSlowness,
-      spareCores: cores.count,
-      // With a long window, ignore short load peaks: a change of level starts a new, empty window.
-      slowness: isLong ? 1 : this.#slowness,
-    });
-    if (compression === undefined) {
-      // Try again after some time: the cores may be free again by then.
-      this.#slowness = fadedSlowness(this.#slowness);
-      return asItIs;
-    }
-    if (!this.#isDue(compression.share)) return asItIs;
-    const { level } = compression;
-    const longest = frame.reduce((best, part) => (part.length > best.length ? part : best));
+    stream: PackingStream,
+    settings: PackingSettings,
+  ): Promise<Frame | undefined> {
+    const { codec } = this.#deps;
     // With a long window, compress even data that does not shrink: if it is sent again, zstd finds it in the window.
-    if (!isLong && !isCompressible(longest)) return asItIs;
+    if (!settings.isLong && !isCompressible(longestOf(frame))) return undefined;
     const bytes = Buffer.concat(frame);
     // A wrong reference in the compressed stream may damage only a few bytes, and a sparse sum would not notice that.
     codec.sumWholly(bytes);
-    if (inStream !== undefined) {
-      const done = await inStream.pack(bytes, { level, isLong });
-      this.#took(sizeBytes, done);
-      return { packed: codec.encode(done.packed)[0]!, tookMs: done.tookMs };
-    }
-    const { data, tookMs } = await pack(bytes, level);
-    this.#took(sizeBytes, { level, tookMs });
-    const packed = data === undefined ? frame : codec.encode({ type: "packed", sizeBytes, data })[0]!;
-    return { packed, tookMs };
+    return codec.encode(await stream.pack(bytes, settings))[0];
   }
 
-  #isDue(share: number): boolean {
-    this.#due += share;
-    if (this.#due < 1) return false;
-    this.#due -= 1;
-    return true;
+  /** Notes that a link which was not kept busy has waited for a frame's compression. */
+  #waitedSince(beganMs: number): void {
+    const nowMs = this.#deps.clock.nowMs();
+    const period = this.#period;
+    period.busyMs += nowMs - beganMs;
+    if (nowMs - period.sinceMs < OUTRUN.periodMs) return;
+    if (period.busyMs >= (nowMs - period.sinceMs) * OUTRUN.share)
+      this.#outrunUntilMs = nowMs + OUTRUN.pauseMs;
+    this.#period = { sinceMs: nowMs, busyMs: 0 };
   }
+}
 
-  #probeOf(connection: object): LinkProbe {
-    const probe = this.#probes.get(connection) ?? new LinkProbe(this.#deps.clock);
-    this.#probes.set(connection, probe);
-    return probe;
-  }
-
-  #took(sizeBytes: number, { level, tookMs }: { level: number; tookMs: number }): void {
-    const neededMs = millisecondsOf(sizeBytes, level) * this.#coreSlowness;
-    this.#deps.cores.used(neededMs);
-    // Do not measure small frames: most of their time is the wait for a thread.
-    if (sizeBytes < FRAME_BYTES_MIN) return;
-    this.#slowness = slownessAfter(this.#slowness, { tookMs, neededMs });
-  }
+function longestOf(frame: Frame): Uint8Array {
+  return frame.reduce((best, part) => (part.length > best.length ? part : best));
 }

@@ -14,7 +14,7 @@ export async function encodePiece(bytes: Buffer, level: number | undefined): Pro
   const header = Buffer.alloc(PIECE_HEADER_BYTES);
   header.writeUInt32BE(bytes.length, 1);
   if (isZero(bytes)) return [header.fill(KIND.zeroes, 0, 1)];
-  const packed = level !== undefined && isCompressible(bytes) ? (await pack(bytes, level)).data : undefined;
+  const packed = level !== undefined && isCompressible(bytes) ? await pack(bytes, level) : undefined;
   return [header.fill(packed === undefined ? KIND.plain : KIND.zstd, 0, 1), packed ?? bytes];
 }
 

@@ -40,11 +40,8 @@ export class PackingStream {
   readonly #turns = new Turns();
   #isClosed = false;
 
-  /** Compresses the next frame on another thread. `tookMs`: how long that took. */
-  pack(
-    bytes: Buffer,
-    { level, isLong = false }: PackingSettings,
-  ): Promise<{ packed: PackedNext; level: number; tookMs: number }> {
+  /** Compresses the next frame on another thread. */
+  pack(bytes: Buffer, { level, isLong = false }: PackingSettings): Promise<PackedNext> {
     return this.#turns.run(() => onThread(() => this.#pack(bytes, { level, isLong })));
   }
 
@@ -53,22 +50,17 @@ export class PackingStream {
     this.#stream?.zstd.close();
   }
 
-  async #pack(
-    bytes: Buffer,
-    wanted: Required<PackingSettings>,
-  ): Promise<{ packed: PackedNext; level: number; tookMs: number }> {
+  async #pack(bytes: Buffer, wanted: Required<PackingSettings>): Promise<PackedNext> {
     if (this.#isClosed) throw new Error("the channel is closed");
-    const startedAtMs = performance.now();
     const isFirst = this.#stream === undefined || this.#isOver(wanted);
     if (isFirst) {
       this.#stream?.zstd.close();
       this.#stream = { zstd: new Through(compressor(wanted)), ...wanted };
     }
-    const { zstd, level } = this.#stream!;
+    const { zstd } = this.#stream!;
     this.#levelBytes += bytes.length;
     const data = await zstd.take(bytes, Number.POSITIVE_INFINITY);
-    const packed = { type: "packed-next", isFirst, sizeBytes: bytes.length, data } as const;
-    return { packed, level, tookMs: performance.now() - startedAtMs };
+    return { type: "packed-next", isFirst, sizeBytes: bytes.length, data };
   }
 
   #isOver({ level, isLong }: Required<PackingSettings>): boolean {

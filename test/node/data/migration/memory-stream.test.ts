@@ -114,21 +114,22 @@ describe("when a guest's memory is sent", () => {
     const busy: Channel = Object.create(here, {
       send: {
         value: async (frame: Uint8Array) => {
-          done.push("send");
+          if (done.push("send") === 3) passed.resolve();
           await isOpen.promise;
           await here.send(frame);
         },
       },
     });
     void relay.produce();
-    void relay.sendOn(busy, 0, async (frame) => {
-      done.push("compress");
-      if (done.length === 3) passed.resolve();
-      return frame;
+    void relay.sendOn(busy, 0, {
+      pack: async (frame) => {
+        if (done.push("compress") === 3) passed.resolve();
+        return frame;
+      },
     });
     await passed.promise;
     for (let turn = 0; turn < 1000; turn++) await Promise.resolve();
-    expect(done).toEqual(["compress", "send", "compress"]);
+    expect(done.toSorted()).toEqual(["compress", "compress", "send"]);
     isOpen.resolve();
     await whenLong(bytes.length);
     relay.stop();

@@ -106,7 +106,7 @@ type Way = {
 
 /** Sends pages again as differences from what was sent before. */
 export async function packLong(frame: Frame, { stream }: PackOptions): Promise<Frame> {
-  const { packed } = await stream!.pack(Buffer.concat(frame), { level: 3, isLong: true });
+  const packed = await stream!.pack(Buffer.concat(frame), { level: 3, isLong: true });
   return codec.encode(packed)[0]!;
 }
 
@@ -160,15 +160,17 @@ export async function send(
   let [sentBytes, pagesLeftOut] = [0, 0];
   const begin = async (): Promise<Channel> => {
     const { here, there } = await link(hub);
-    void relay.sendOn(here, stream.taken, async (whole, packing) => {
-      const frame = await pack(whole, packing);
-      sentBytes += lengthOf(frame);
-      while (taggedPages < Math.min(keptPages, pagesLeftOut + 256)) await tagged.promise;
-      if (loseLinkAfter !== undefined && sentBytes > loseLinkAfter) {
-        loseLinkAfter = undefined;
-        here.abort(new Error("cut"));
-      }
-      return frame;
+    void relay.sendOn(here, stream.taken, {
+      pack: async (whole, packing) => {
+        const frame = await pack(whole, packing);
+        sentBytes += lengthOf(frame);
+        while (taggedPages < Math.min(keptPages, pagesLeftOut + 256)) await tagged.promise;
+        if (loseLinkAfter !== undefined && sentBytes > loseLinkAfter) {
+          loseLinkAfter = undefined;
+          here.abort(new Error("cut"));
+        }
+        return frame;
+      },
     });
     void stream.read(there.frames()).catch(() => begin());
     return here;

@@ -20,13 +20,13 @@ import { MemoryPages } from "../../../../node/data/migration/source/memory-pages
 import { MemoryRelay } from "../../../../node/data/migration/source/memory-relay.ts";
 import { codec } from "../../../../node/data/transfer/codec.ts";
 import { hasProvedFast } from "../../../../node/data/transfer/slow-link.ts";
-import { freeFrame, longFrameBuffer } from "../../../../node/hypervisors/frame-buffers.ts";
 import { frameHead } from "../../../../node/hypervisors/stream-frames.ts";
 import { XenExtents } from "../../../../node/hypervisors/xen/stream-extents.ts";
 import { PAGE_BYTES, SECTOR_BYTES } from "../../../../node/test-guest/layout.ts";
 import { MemoryEncoder } from "../../../../node/test-guest/memory-stream.ts";
 import { WasmExtents } from "../../../../node/test-guest/stream-extents.ts";
 import { TAGGED_PAGES_MAX } from "../../../../protocol/limits.ts";
+import { recycle, takeBuffer } from "../../../../storage/blocks/bulk-buffers.ts";
 import { linuxCalls } from "../../../../storage/files/linux.ts";
 import { SEED, seeded } from "../../../seeded.ts";
 import { dataFrame } from "../../hypervisors/data-frame.ts";
@@ -188,9 +188,11 @@ describe("a returning domain", () => {
     const key = Buffer.from(file.key!);
     const pages = new MemoryPages(new WasmExtents(), { tags: new KeptTags(), file });
     const offset = stream.indexOf(memory.subarray(630 * PAGE_BYTES, 631 * PAGE_BYTES));
-    const frame = longFrameBuffer().fill(stream).subarray(0, offset);
+    const frame = takeBuffer(1 << 20)
+      .fill(stream)
+      .subarray(0, offset);
     pages.see({ offset: 0, data: frame });
-    freeFrame(frame);
+    recycle(frame);
     pages.stopKeeping();
     pages.see({ offset, data: stream.subarray(offset) });
     await file.close();
@@ -280,9 +282,11 @@ describe("a returning domain", () => {
     await relay.produce();
     const { here, there } = await link(hub);
     // The destination has read the first MiB from the old connection by the time that the new one begins.
-    void relay.sendOn(here, 1000, async (frame) => {
-      relay.forget(1 << 20);
-      return frame;
+    void relay.sendOn(here, 1000, {
+      pack: async (frame) => {
+        relay.forget(1 << 20);
+        return frame;
+      },
     });
     const decoder = codec.decodeSource();
     for await (const frame of there.frames()) {

@@ -1,4 +1,5 @@
 import { randomBytes } from "node:crypto";
+import { Readable } from "node:stream";
 import { expect, it, vi } from "vitest";
 import { Session } from "../../../../node/data/migration/session.ts";
 import { codec } from "../../../../node/data/transfer/codec.ts";
@@ -91,27 +92,27 @@ it("a session ends if data was written over before it was sent", async () => {
   source.end(new Error("done"));
 });
 
-it("who compresses a frame learns how long it took to read", async () => {
-  const [here] = await channels();
-  const readMs = Promise.withResolvers<number | undefined>();
+it("several frames are compressed at once, and sent in their order", async () => {
+  const [here, there] = await channels();
+  const packings: (() => void)[] = [];
   const source = new Session(
     here,
     { received: () => undefined, lost: () => undefined },
     {
       decoder: codec.decodeDestination(),
-      pack: async (frame, options) => {
-        readMs.resolve(options.readMs);
-        return frame;
-      },
+      aheadMax: () => 3,
+      pack: (frame) => new Promise((resolve) => packings.push(() => resolve(frame))),
     },
   );
-  source.sendLater(async () => {
-    const begunAtMs = performance.now();
-    while (performance.now() < begunAtMs + 3) await Promise.resolve();
-    return { type: "memory", offset: 0, data: new Uint8Array(1) };
-  }, "bulk");
-  expect(await readMs.promise).toBeGreaterThanOrEqual(3);
-  source.end(new Error("done"));
+  source.send({ type: "memory", offset: 0, data: new Uint8Array(1) });
+  for (const offset of [1, 2, 3])
+    source.sendLater(async () => ({ type: "memory", offset, data: new Uint8Array(1) }), "bulk");
+  await vi.waitFor(() => expect(packings).toHaveLength(3));
+  for (const finish of packings.toReversed()) finish();
+  void source.finish();
+  const decoder = codec.decodeSource();
+  const messages = (await Readable.from(there.frames()).toArray()).map((frame) => decoder.decode(frame));
+  expect(messages).toMatchObject([0, 1, 2, 3].map((offset) => ({ offset })));
 });
 
 it("messages that are read at the same time are packed in their order", async () => {

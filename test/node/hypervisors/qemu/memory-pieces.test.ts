@@ -6,16 +6,12 @@ import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { setImmediate, setTimeout } from "node:timers/promises";
 import { afterEach, beforeEach, describe, expect, it } from "vitest";
-import { freeFrame, lasting } from "../../../../node/hypervisors/frame-buffers.ts";
 import { MemoryPieces } from "../../../../node/hypervisors/qemu/memory-pieces.ts";
 import { QemuExtents } from "../../../../node/hypervisors/qemu/stream-extents.ts";
 import { FrameReader } from "../../../../node/hypervisors/stream-frames.ts";
 import { enlargeWriteBuffer } from "../../../../node/system/write-buffer.ts";
-import {
-  LONG_CHUNK_SIZE_MAX,
-  MEMORY_CHUNK_SIZE_MAX,
-  WIDE_DATA_SIZE_MAX,
-} from "../../../../protocol/limits.ts";
+import { LONG_CHUNK_SIZE_MAX, MEMORY_CHUNK_SIZE_MAX } from "../../../../protocol/limits.ts";
+import { lasting, recycle } from "../../../../storage/blocks/bulk-buffers.ts";
 import { recordedQemuStream } from "../recorded-streams.ts";
 import { qemuStreamOf } from "./made-stream.ts";
 
@@ -81,7 +77,7 @@ describe("QEMU's memory stream in frames", () => {
       Array.from({ length: count }, (_, number) => ({ number, page })),
     );
     const stream = qemuStreamOf(passes.flat());
-    // The pump then finds enough in the socket, however busy this process is.
+    // A long read then finds enough in the socket, however busy this process is.
     enlargeWriteBuffer(qemu, 8 << 20);
     qemu.end(stream);
     const frames = await restOf(pieces.frames());
@@ -99,15 +95,15 @@ describe("QEMU's memory stream in frames", () => {
 
   it("a fast first pass has long frames, and a short later pass has short ones", async () => {
     const { first, second } = await lengthsOfPasses();
-    expect(Math.max(...first)).toBeGreaterThan(LONG_CHUNK_SIZE_MAX);
-    expect(Math.max(...first)).toBeLessThanOrEqual(WIDE_DATA_SIZE_MAX);
+    expect(Math.max(...first)).toBeGreaterThan(MEMORY_CHUNK_SIZE_MAX);
+    expect(Math.max(...first)).toBeLessThanOrEqual(LONG_CHUNK_SIZE_MAX);
     expect(Math.max(...second)).toBeLessThanOrEqual(MEMORY_CHUNK_SIZE_MAX);
   });
 
   const randomStream = (pages: number) =>
     qemuStreamOf(Array.from({ length: pages }, (_, number) => ({ number, page: randomBytes(4096) })));
 
-  it("a silence holds no whole page back, and the bytes keep their order as the pump stops and begins", async () => {
+  it("a silence holds no whole page back, and the bytes keep their order between long and short frames", async () => {
     const stream = randomStream(7000);
     const reader = pieces.frames();
     const frames: Uint8Array[] = [];
@@ -117,12 +113,12 @@ describe("QEMU's memory stream in frames", () => {
       qemu.write(stream.subarray(written, (written += bytes)));
       for (; written - read >= 4096; next = reader.next()) {
         const frame: Uint8Array = (await next).value;
-        expect(frame.buffer.byteLength).toBeLessThanOrEqual(Math.max(Buffer.poolSize, 3 * frame.length));
+        expect(frame.buffer.byteLength).toBeLessThanOrEqual(Math.max(Buffer.poolSize, 5 * frame.length));
         frames.push(lasting(frame));
         read += frame.length - 5;
-        freeFrame(frame);
+        recycle(frame);
       }
-      // The silence is the input here: it outlasts the pump's wait.
+      // The silence is the input here: it outlasts the wait of a long read.
       if (turn % 2 === 0) await setTimeout(120);
     }
     qemu.end(stream.subarray(written));
@@ -130,7 +126,7 @@ describe("QEMU's memory stream in frames", () => {
     expect(dataIn(Buffer.concat(frames)).equals(stream)).toBe(true);
   });
 
-  it("a stream that is destroyed while the pump reads ends, and QEMU notices", async () => {
+  it("a stream that is destroyed during a long read ends, and QEMU notices", async () => {
     const stream = randomStream(8000);
     const closed = new Promise((resolve) => qemu.on("error", () => {}).once("close", resolve));
     qemu.write(stream);
@@ -145,7 +141,7 @@ describe("QEMU's memory stream in frames", () => {
     await closed;
   });
 
-  it("a long later pass has long frames too, but shorter ones", async () => {
+  it("a long later pass has long frames too", async () => {
     const longest = Math.max(...(await lengthsOfPasses(8192)).second);
     expect(longest).toBeGreaterThan(MEMORY_CHUNK_SIZE_MAX);
     expect(longest).toBeLessThanOrEqual(LONG_CHUNK_SIZE_MAX);

@@ -68,7 +68,7 @@ describe("when the memory of a Xen domain arrives", () => {
     for (let at = 0; at < bytes.length; at += 700) {
       const piece = Buffer.from(bytes.subarray(at, at + 700));
       await incoming.write(piece);
-      // A lane uses its buffer again.
+      // The pipeline uses its buffer again.
       piece.fill(0xff);
     }
     await incoming.loaded(bytes.length);

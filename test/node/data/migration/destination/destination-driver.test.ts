@@ -168,7 +168,7 @@ it("the source may use a long window from its first message on, until the migrat
     driver.attach(next);
     const packing = new PackingStream();
     const frame = Buffer.concat(codec.encode({ type: "ask-tags", key: new Uint8Array(16) })[0]!);
-    const { packed } = await packing.pack(frame, { level: 1, isLong: true });
+    const packed = await packing.pack(frame, { level: 1, isLong: true });
     packing.close();
     await next.read(Readable.from([Buffer.concat(codec.encode(packed)[0]!)]));
     return (await lost.promise).message;

@@ -6,7 +6,6 @@ const CALM = {
   isReading: false,
   spareCores: 4,
   load: 0.3,
-  laneLoad: 0.3,
   bytesPerSecond: 2e8,
   isNear: true,
 };
@@ -16,7 +15,6 @@ test.each([
   [{ bytesPerSecond: 9e8, isReading: true }, "link"],
   [{ isNear: false }, "link"],
   [{ load: 0.95 }, "processor"],
-  [{ laneLoad: 0.95 }, "processor"],
   [{ spareCores: 0, isReading: true }, "processor"],
   [{ isReading: true }, "disk"],
   [{}, "destination"],
@@ -25,7 +23,6 @@ test.each([
   const connection = {
     pace: () => ({ bytesPerSecond: 1e9, isNear: seen.isNear }),
     bytesSent: () => 0,
-    lanes: { wideLanes: 0, hasLanes: true, lanesMax: 2, load: seen.laneLoad },
   };
   expect(causeOf({ ...seen, connection }, seen)).toBe(cause);
 });

@@ -1,6 +1,6 @@
 import { expect, it } from "vitest";
 import { SourceMeter } from "../../../../../node/data/migration/source/source-figures.ts";
-import type { BulkConnection } from "../../../../../node/data/transfer/connection.ts";
+import type { Connection } from "../../../../../node/transport/network.ts";
 import { BlockBitmap } from "../../../../../protocol/block-bitmap.ts";
 import { BlockSender } from "../../../../../protocol/block-sender.ts";
 import type { SourceState } from "../../../../../protocol/source.ts";
@@ -13,7 +13,7 @@ type PreCopy = Extract<SourceState, { phase: "pre-copy" }>;
 it("what is left of a disk counts as the blocks that were sent: zero ones take nothing of the link", () => {
   const meter = new SourceMeter({ nowMs: () => 0, wallMs: () => 0 }, [BLOCKS]);
   let linkBytes = 0;
-  meter.connected("disk", { bytesSent: () => linkBytes } as Partial<BulkConnection> as BulkConnection);
+  meter.connected("disk", { bytesSent: () => linkBytes } as Partial<Connection> as Connection);
   const sender = new BlockSender([BLOCKS], { hotSendsMax: 1 });
   sender.add([BlockBitmap.full(BLOCKS)]);
   const state = { phase: "pre-copy", trip: { sender, written: [] } } as unknown as PreCopy;

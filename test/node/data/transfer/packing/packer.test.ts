@@ -1,9 +1,9 @@
 import { randomBytes } from "node:crypto";
-import { zstdCompressSync, zstdDecompressSync } from "node:zlib";
+import { zstdCompressSync } from "node:zlib";
 import { expect, it } from "vitest";
 import { decode } from "../../../../../node/data/migration/session.ts";
 import { codec } from "../../../../../node/data/transfer/codec.ts";
-import { compressionFor, slownessAfter } from "../../../../../node/data/transfer/packing/level.ts";
+import { framesAhead, levelFor } from "../../../../../node/data/transfer/packing/level.ts";
 import { Packer, presentAbilities } from "../../../../../node/data/transfer/packing/packer.ts";
 import { PackingStream, UnpackingStream } from "../../../../../node/data/transfer/packing/zstd-stream.ts";
 import { RateLimiter } from "../../../../../node/data/transfer/rate-limiter.ts";
@@ -12,6 +12,8 @@ import { slownessOf } from "../../../../../node/system/core-speed.ts";
 import { SpareCores } from "../../../../../node/system/spare-cores.ts";
 import type { SourceMessage } from "../../../../../protocol/messages.ts";
 import type { Frame } from "../../../../../protocol/wire.ts";
+import { takeBuffer } from "../../../../../storage/blocks/bulk-buffers.ts";
+import { linuxCalls } from "../../../../../storage/files/linux.ts";
 
 const MBIT = 125_000;
 const clock = { nowMs: () => 0, wallMs: () => 0 };
@@ -50,20 +52,26 @@ it("a frame that shrinks is compressed for a slow link, and the peer gets the sa
   expect(await received(frame)).toEqual(await received(text));
 });
 
-it("a frame with a sparse sum gets a complete one before it is compressed", async () => {
+it("a frame with a sparse sum gets a complete one before it joins a stream", async () => {
   const message = await received(text);
   const sparse = codec.encode(message!, { isSparse: true })[0]!;
   expect(sparse[0]).not.toEqual(text[0]);
-  const packed = Buffer.concat(await packerOf().pack(sparse, paceOf(20 * MBIT)));
-  const outer = codec.decodeSource().decode(packed);
-  const inner = outer?.type === "packed" ? zstdDecompressSync(outer.data) : undefined;
-  expect(inner?.equals(Buffer.concat(text))).toBe(true);
+  const [stream, unpacking] = [new PackingStream(), new UnpackingStream()];
+  const packer = packerOf({ abilities: ["zstd", "zstd-stream"] });
+  const outer = codec
+    .decodeSource()
+    .decode(Buffer.concat(await packer.pack(sparse, paceOf(20 * MBIT), { stream })));
+  expect(outer?.type === "packed-next" && Buffer.concat(text).equals(await unpacking.unpack(outer))).toBe(
+    true,
+  );
+  stream.close();
+  unpacking.close();
 });
 
 it("a host with a slow processor compresses for a slow link only", async () => {
   const packer = packerOf({ coreSlowness: 50 });
   expect(await packer.pack(text, paceOf(100 * MBIT))).toBe(text);
-  expect(await packer.pack(text, paceOf(20 * MBIT))).not.toBe(text);
+  expect(await packer.pack(text, paceOf(2 * MBIT))).not.toBe(text);
   expect(isSlow({ bytesPerSecond: 100 * MBIT }, { bytesPerSecond: Number.POSITIVE_INFINITY }, 50)).toBe(
     false,
   );
@@ -115,25 +123,6 @@ it.each([
   unpacking.close();
 });
 
-it("a stream with a long window keeps its level while the threads are busy; another stream does not", async () => {
-  for (const [abilities, isKept] of [
-    [["zstd", "zstd-stream", "zstd-long"], true],
-    [["zstd", "zstd-stream"], false],
-  ] as const) {
-    const packer = packerOf();
-    packer.peerHas(abilities, 2 ** 31);
-    const levels: number[] = [];
-    const stream = new PackingStream();
-    stream.pack = async (_octets, { level }) => {
-      levels.push(level);
-      const packed = { type: "packed-next", isFirst: true, sizeBytes: 1, data: Buffer.alloc(1) } as const;
-      return { packed, level, tookMs: 60_000 };
-    };
-    for (let frame = 0; frame < 20; frame++) await packer.pack(text, paceOf(20 * MBIT), { stream });
-    expect(levels.at(-1) === levels[0]).toBe(isKept);
-  }
-});
-
 it("every host takes sparse sums", () => {
   expect(presentAbilities(0)).toContain("sparse-sums");
 });
@@ -163,90 +152,77 @@ it("frames are no longer compressed after a session ends, because the next peer 
   expect(await packer.pack(text, paceOf(20 * MBIT))).toBe(text);
 });
 
-it("frames are compressed more the slower the link is", () => {
-  const levels = [20, 100, 1000, 5000].map((mbit) => levelOf({ mbit }) ?? 0);
-  expect(levels).toEqual(levels.toSorted((a, b) => b - a));
-  expect(new Set(levels).size).toBe(4);
-  expect(levels.at(-1)).toBe(0);
+const UNLIMITED = { bytesPerSecond: Number.POSITIVE_INFINITY };
+const fullLink = (mbit: number) => ({
+  ...paceOf(mbit * MBIT),
+  linkLimit: () => mbit * MBIT,
+  hasPipeline: true,
+});
+const levelOf = (mbit: number, spareCores = 4) =>
+  levelFor(fullLink(mbit), UNLIMITED, { spareCores, slowness: 1 });
+
+it("frames are compressed more the slower the link is, and less if the host's cores are busy", () => {
+  expect([20, 100, 200, 1000, 25_000].map((mbit) => levelOf(mbit))).toEqual([8, 5, 3, 1, undefined]);
+  expect([20, 100, 1000].map((mbit) => levelOf(mbit, 0))).toEqual([8, 3, 1]);
 });
 
-it("frames are compressed less if the host's cores are busy", () => {
-  expect(levelOf({ mbit: 400, spareCores: 0 })).toBeUndefined();
-  expect(levelOf({ mbit: 100, spareCores: 0 })).toBeLessThan(levelOf({ mbit: 100 })!);
-  // If the compressing thread gets only a tenth of a core, it must use a lower level. Otherwise the link would have
-  // to wait for it.
-  expect(levelOf({ mbit: 20, slowness: 10 })).toBeLessThan(levelOf({ mbit: 20 })!);
-  expect(levelOf({ mbit: 1000, slowness: 10 })).toBeUndefined();
-});
-
-it("on a fast link, as many frames are compressed as the link need not wait for, and the cores can do", async () => {
-  const share = (spareCores: number, slowness = 1): number =>
-    compressionFor({ linkBytesPerSecond: 1000 * MBIT, spareCores, slowness })?.share ?? 0;
-  expect(share(4)).toBe(1);
-  // The second value is for a thread that gets a third of a core, so that compression takes three times as long.
-  for (const some of [share(1), share(4, 3)]) {
-    expect(some).toBeGreaterThan(0.5);
-    expect(some).toBeLessThan(0.9);
-  }
-  expect(share(0.2)).toBe(0);
-});
-
-it("the frames that are not compressed for a fast link are spread over the others", async () => {
-  const at = { ms: 0, idleSeconds: 0 };
-  const cores = new SpareCores({ nowMs: () => at.ms, wallMs: () => 0 }, async () => at.idleSeconds);
-  await cores.look();
-  Object.assign(at, { ms: 2000, idleSeconds: 2 });
-  await cores.look();
-  const packer = new Packer({
-    clock: slowLink,
-    cores,
-    limiter: new RateLimiter(clock, []),
-    coreSlowness: 1,
-    codec,
-  });
-  packer.peerHas(["zstd"]);
-  const { share } = compressionFor({ linkBytesPerSecond: 1000 * MBIT, spareCores: 1, slowness: 1 })!;
-  const arePacked: boolean[] = [];
-  const pack = async (): Promise<void> =>
-    void arePacked.push((await packer.pack(text, paceOf(1000 * MBIT))) !== text);
-  for (let frame = 0; frame < 4; frame++) await pack();
-  expect(arePacked.filter(Boolean).length).toBe(Math.floor(4 * share));
-  expect(arePacked.slice(0, 2)).toContain(false);
-});
-
-it("a host that was too busy to compress tries again", async () => {
+it("a fast link gets compressed frames only while it is the limit, and then several at once", async () => {
+  const idle = { ...fullLink(1000), linkLimit: () => undefined };
+  expect(await packerOf().pack(text, idle)).toBe(text);
+  expect(framesAhead(fullLink(1000), UNLIMITED)).toBeGreaterThan(3);
+  expect(framesAhead(fullLink(20), UNLIMITED)).toBe(1);
   const packer = packerOf({ abilities: ["zstd", "zstd-stream"] });
   const stream = new PackingStream();
-  stream.pack = async (_octets, { level }) => {
-    const packed = { type: "packed-next", isFirst: true, sizeBytes: 1, data: Buffer.alloc(1) } as const;
-    return { packed, level, tookMs: 60_000 };
-  };
-  const arePacked: boolean[] = [];
-  for (let frame = 0; frame < 200; frame++)
-    arePacked.push((await packer.pack(text, paceOf(1000 * MBIT), { stream })) !== text);
-  const last = arePacked.indexOf(false);
-  expect(last).toBeGreaterThan(0);
-  expect(arePacked.indexOf(true, last)).toBeGreaterThan(last);
+  const frames = await Promise.all([1, 2, 3].map(() => packer.pack(text, fullLink(1000), { stream })));
+  // Each frame unpacks without those before it.
+  for (const frame of frames.toReversed()) {
+    expect(Buffer.concat(frame).length).toBeLessThan(2000);
+    expect(await received(frame)).toEqual(await received(text));
+  }
 });
 
-it("frames are still compressed for a slow link if they wait long for a thread", () => {
-  let slowness = 1;
-  for (let frame = 0; frame < 50; frame++) slowness = slownessAfter(slowness, { tookMs: 500, neededMs: 3 });
-  expect(levelOf({ mbit: 20, spareCores: 0, slowness })).toBeGreaterThan(1);
-  expect(levelOf({ mbit: 100, spareCores: 0, slowness })).toBeDefined();
+it("the buffer of a compressed frame is used again, and its blocks arrive aligned for direct I/O", async () => {
+  const data = takeBuffer(1 << 20).fill("all work and no play ");
+  const copy = Buffer.from(data);
+  const message = await received(await packerOf().pack(memory(data), fullLink(1000)));
+  expect(data.length).toBe(0);
+  if (message?.type !== "memory") throw new Error("no memory");
+  expect(copy.equals(message.data)).toBe(true);
+  expect(linuxCalls()!.addressOf(message.data) % 4096n).toBe(0n);
 });
 
-function levelOf({
-  mbit,
-  spareCores = 4,
-  slowness = 1,
-}: {
-  mbit: number;
-  spareCores?: number;
-  slowness?: number;
-}) {
-  return compressionFor({ linkBytesPerSecond: mbit * MBIT, spareCores, slowness })?.level;
-}
+it.each([
+  { isAtLeast: true, last: "packed" },
+  { isAtLeast: false, last: "packed-next" },
+])(
+  "a link that waits for the stream's compression no longer counts as thin: %o",
+  async ({ isAtLeast, last }) => {
+    let ms = 0;
+    const ticking = { nowMs: () => ms, wallMs: () => 0 };
+    const cores = new SpareCores(clock, async () => undefined);
+    const packer = new Packer({
+      clock: ticking,
+      cores,
+      limiter: new RateLimiter(clock, []),
+      coreSlowness: 1,
+      codec,
+    });
+    packer.peerHas(["zstd", "zstd-stream"]);
+    const stream = new PackingStream();
+    const types: unknown[] = [];
+    for (let frame = 0; frame < 10; frame++) {
+      const packing = packer.pack(
+        text,
+        { pace: () => ({ bytesPerSecond: 100 * MBIT, isAtLeast }) },
+        { stream },
+      );
+      ms += 50;
+      types.push(codec.decodeSource().decode(Buffer.concat(await packing))?.type);
+    }
+    stream.close();
+    expect([types[0], types.at(-1)]).toEqual(["packed-next", last]);
+  },
+);
 
 it("a frame that was compressed twice is refused", async () => {
   const inner = Buffer.concat(codec.encode({ type: "packed", sizeBytes: 1000, data: Buffer.alloc(900) })[0]!);

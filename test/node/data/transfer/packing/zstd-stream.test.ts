@@ -26,9 +26,9 @@ describe("when the frames of a channel are compressed as one stream", () => {
     const random = randomBytes(MIB);
     const frames = [random, text, Buffer.from("x"), random, randomBytes(10_000)];
     const packed = await Promise.all(frames.map((frame) => packing.pack(frame, { level: 3 })));
-    expect(packed.map(({ packed: { isFirst } }) => isFirst)).toEqual([true, false, false, false, false]);
-    expect(packed[3]!.packed.data.length).toBeLessThan(MIB / 100);
-    for (const [index, { packed: message }] of packed.entries()) {
+    expect(packed.map(({ isFirst }) => isFirst)).toEqual([true, false, false, false, false]);
+    expect(packed[3]!.data.length).toBeLessThan(MIB / 100);
+    for (const [index, message] of packed.entries()) {
       expect(frames[index]!.equals(await unpacking.unpack(message))).toBe(true);
     }
   });
@@ -37,7 +37,8 @@ describe("when the frames of a channel are compressed as one stream", () => {
     const { packing, unpacking } = pair();
     const begun: number[] = [];
     for (let index = 0; index < 12; index++) {
-      const { packed, level } = await packing.pack(text, { level: index < 1 ? 1 : 3 });
+      const level = index < 1 ? 1 : 3;
+      const packed = await packing.pack(text, { level });
       if (packed.isFirst) begun.push(level);
       expect(text.equals(await unpacking.unpack(packed))).toBe(true);
     }
@@ -55,7 +56,7 @@ describe("when the frames of a channel are compressed as one stream", () => {
       open.push(packing, unpacking);
       const lengths: number[] = [];
       for (const frame of frames) {
-        const { packed } = await packing.pack(frame, { level: 1, isLong });
+        const packed = await packing.pack(frame, { level: 1, isLong });
         lengths.push(packed.data.length);
         expect(frame.equals(await unpacking.unpack(packed))).toBe(true);
       }
@@ -75,7 +76,7 @@ describe("when the frames of a channel are compressed as one stream", () => {
     // After at most 16 MiB the settings are chosen again.
     const frame = Buffer.alloc(16 * MIB);
     for (const settings of wanted) {
-      const { packed } = await packing.pack(frame, settings);
+      const packed = await packing.pack(frame, settings);
       if (packed.isFirst) begun.push(settings);
     }
     expect(begun).toEqual([wanted[0], wanted[2], wanted[3]]);
@@ -106,7 +107,7 @@ describe("when a peer's frame of a stream is unpacked", () => {
 
   it("a long window is refused until the migration is admitted", async () => {
     const { packing, unpacking } = pair();
-    const { packed } = await packing.pack(text, { level: 1, isLong: true });
+    const packed = await packing.pack(text, { level: 1, isLong: true });
     await expect(unpacking.unpack(packed)).rejects.toMatchObject({ code: "PROTOCOL_BAD_FIELD" });
     unpacking.allowLong();
     expect(text.equals(await unpacking.unpack(packed))).toBe(true);
@@ -121,7 +122,7 @@ describe("when a peer's frame of a stream is unpacked", () => {
     const { packing, unpacking } = pair();
     await expect(unpacking.unpack(next(zstdCompressSync(huge), MIB))).rejects.toThrow();
     await packing.pack(text, { level: 1 });
-    const { packed } = await packing.pack(text, { level: 1 });
+    const packed = await packing.pack(text, { level: 1 });
     await expect(unpacking.unpack(packed)).rejects.toMatchObject({ code: "PROTOCOL_BAD_FIELD" });
   });
 });

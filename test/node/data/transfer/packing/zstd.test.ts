@@ -10,9 +10,8 @@ const packed = (data: Uint8Array, sizeBytes: number) => ({ type: "packed", sizeB
 
 describe("when a frame is compressed", () => {
   it("a frame is the same after it was compressed and unpacked", async () => {
-    const { data, tookMs } = await pack(text, 3);
+    const data = await pack(text, 3);
     expect(data!.length).toBeLessThan(text.length / 10);
-    expect(tookMs).toBeGreaterThan(0);
     expect(text.equals(await unpack(packed(data!, text.length)))).toBe(true);
   });
 
@@ -20,7 +19,7 @@ describe("when a frame is compressed", () => {
     const random = randomBytes(MIB);
     expect(isCompressible(text)).toBe(true);
     expect(isCompressible(random)).toBe(false);
-    expect((await pack(random, 1)).data).toBeUndefined();
+    expect(await pack(random, 1)).toBeUndefined();
   });
 
   it("a frame is worth compressing if an eighth of it shrinks", () => {

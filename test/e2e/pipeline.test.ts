@@ -1,13 +1,11 @@
-/** Tests migrations, recovery points and restores between daemons that use lanes even for small disks. */
+/** Tests migrations, recovery points and restores between daemons, with cuts while their pipelines are busy. */
 
 import { randomBytes } from "node:crypto";
-import { readFileSync, writeFileSync } from "node:fs";
+import { writeFileSync } from "node:fs";
 import { join } from "node:path";
 import { expect, test } from "vitest";
 import { formatReport } from "../../node/cli/migrate.ts";
-import { LAYERS_PROTOCOL, POINTS_PROTOCOL, RESTORE_PROTOCOL } from "../../protocol/limits.ts";
 import { busyImage, makeRound, untilBooted } from "../../testnet/bench/busy-guest.ts";
-import type { ClusterHost } from "../../testnet/harness/cluster.ts";
 import { guestIsFilled } from "../../testnet/harness/guest.ts";
 import { isInstalled } from "../../testnet/harness/is-installed.ts";
 import { until } from "../../testnet/harness/waiting.ts";
@@ -21,56 +19,50 @@ import { alpha, beta, cluster, startTwoHosts } from "./two-hosts.ts";
 const MIB = 1 << 20;
 
 startTwoHosts({
-  env: { SOJOURN_LANES: "2" },
   config: {
     migration: { reconnectDelayMs: { min: 10, max: 1000 } },
     ...(CAN_RUN_QEMU && { qemu: { executable: QEMU_EXECUTABLE, acceleration: "tcg" } }),
   },
 });
 
-function hasReceivedOnLanes({ logPath }: ClusterHost, protocol: string): boolean {
-  const lines = readFileSync(logPath, "utf8").split("\n");
-  return lines.some((line) => line.includes("a further connection is open") && line.includes(protocol));
-}
-
-test("a migration goes on after a cut lane, keeps its limit, and reports its connections", async () => {
+test("a migration goes on after a cut, keeps its limit, and reports that", async () => {
   await createDomain(alpha, "web", { workload: "idle" });
   const log = new FaultLog(alpha);
-  await alpha.call("arm-fault", { point: "lane-sending", action: "throw:3" });
+  await alpha.call("arm-fault", { point: "source-precopy", action: "throw:3" });
   const options = { bandwidthMaxBytesPerSecond: 3 * MIB };
   const report = await alpha.call("migrate", { domain: "web", to: "beta", options });
-  await log.laneLost();
+  await log.linkLost();
   await expectUnharmed(beta, "web");
   expect(report.diskBytesSent).toBeGreaterThan(FILL_BYTES);
   expect(report.totalMs).toBeGreaterThan((FILL_BYTES / options.bandwidthMaxBytesPerSecond) * 900);
-  expect(formatReport(report)).toContain("3 connections for the disks, 3 for the memory; limited by the");
+  expect(formatReport(report)).toContain("limited by the");
   await beta.call("destroy", { domain: "web" });
 });
 
-test("a busy guest's disk and memory arrive in wide messages, although a lane is cut among them", async () => {
+test("a busy guest's disk and memory arrive, although each is cut among long messages", async () => {
   await alpha.call("create", {
-    name: "wide",
+    name: "busy",
     hypervisor: "wasm",
     memoryBytes: 48 * MIB,
     vbds: [{ name: "root", sizeBytes: 128 * MIB }],
     config: JSON.stringify({ workload: "web", fillBytes: 96 * MIB, touchedMemoryBytes: 32 * MIB }),
   });
-  await guestIsFilled(alpha, { domain: "wide", onFigures: () => undefined });
+  await guestIsFilled(alpha, { domain: "busy", onFigures: () => undefined });
   const log = new FaultLog(alpha);
-  // The first 16 messages are queued before there is a lane, so they are not wide.
-  await alpha.call("arm-fault", { point: "lane-sending", action: "throw:22" });
-  await alpha.call("migrate", { domain: "wide", to: "beta" });
-  await log.laneLost();
-  await expectUnharmed(beta, "wide");
-  await beta.call("destroy", { domain: "wide" });
+  await alpha.call("arm-fault", { point: "source-precopy", action: "throw:42" });
+  await alpha.call("arm-fault", { point: "memory-sending", action: "throw:12" });
+  await alpha.call("migrate", { domain: "busy", to: "beta" });
+  await Promise.all([log.fired("source-precopy"), log.fired("memory-sending"), log.linkLost()]);
+  await expectUnharmed(beta, "busy");
+  await beta.call("destroy", { domain: "busy" });
 });
 
-test("a stalled lane holds up neither a cancel nor the daemon's exit", async () => {
+test("stalled memory holds up neither a cancel nor the daemon's exit", async () => {
   await createDomain(alpha, "db", { workload: "idle" });
   const log = new FaultLog(alpha);
-  await alpha.call("arm-fault", { point: "lane-sending", action: "stall:600000:2" });
+  await alpha.call("arm-fault", { point: "memory-sending", action: "stall:600000:2" });
   const moving = alpha.call("migrate", { domain: "db", to: "beta" }).catch((error: unknown) => error);
-  await log.fired("lane-sending");
+  await log.fired("memory-sending");
   await alpha.call("cancel", { domain: "db" });
   expect(await moving).toBeInstanceOf(Error);
   await beta.restart();
@@ -78,28 +70,28 @@ test("a stalled lane holds up neither a cancel nor the daemon's exit", async () 
   await alpha.call("destroy", { domain: "db" });
 });
 
-test.runIf(CAN_RUN_QEMU)("QEMU's memory survives a cancel and a cut lane within a long pass", async () => {
+test.runIf(CAN_RUN_QEMU)("QEMU's memory survives a cancel and a cut within a long pass", async () => {
   const work = { hotBytes: 300 * MIB, bytesPerSecond: 0, changes: "page" } as const;
   const { image, memoryBytes } = await busyImage(cluster.folder, work);
   const vm = { name: "large", memoryBytes, config: "{}", vbds: [{ name: "root", image }] };
   const { domain } = await alpha.call("create", { ...vm, hypervisor: "qemu" });
   await untilBooted(join(alpha.runDir, domain, "console.log"));
   const cancelled = new FaultLog(alpha);
-  // The pump begins after 64 of QEMU's writes.
-  await alpha.call("arm-fault", { point: "lane-sending", action: "stall:600000:70" });
+  // Long frames begin after 64 of QEMU's writes.
+  await alpha.call("arm-fault", { point: "memory-sending", action: "stall:600000:70" });
   const moving = alpha.call("migrate", { domain, to: "beta" }).catch((error: unknown) => error);
-  await cancelled.fired("lane-sending");
+  await cancelled.fired("memory-sending");
   await alpha.call("cancel", { domain });
   expect(await moving).toBeInstanceOf(Error);
   const cut = new FaultLog(alpha);
-  await alpha.call("arm-fault", { point: "lane-sending", action: "throw:70" });
+  await alpha.call("arm-fault", { point: "memory-sending", action: "throw:70" });
   await alpha.call("migrate", { domain, to: "beta" });
-  await cut.laneLost();
+  await cut.linkLost();
   await makeRound(join(beta.runDir, domain, "console.log"));
   await beta.call("destroy", { domain });
 });
 
-test.runIf(CAN_RUN_QEMU && isInstalled("qemu-img"))("a base image travels on lanes", async () => {
+test.runIf(CAN_RUN_QEMU && isInstalled("qemu-img"))("a base image travels in pieces", async () => {
   const [base, path] = [join(cluster.folder, "base.raw"), join(cluster.folder, "cloud.qcow2")];
   writeFileSync(base, randomBytes(4 * MIB).fill(0, 0, 512));
   await qemuImg("create", "-f", "qcow2", "-b", base, "-F", "raw", path);
@@ -113,7 +105,6 @@ test.runIf(CAN_RUN_QEMU && isInstalled("qemu-img"))("a base image travels on lan
   });
   await alpha.call("migrate", { domain: "cloud", to: "beta" });
   await beta.call("destroy", { domain: "cloud" });
-  expect(hasReceivedOnLanes(beta, LAYERS_PROTOCOL)).toBe(true);
   await qemuImg("compare", "-F", "raw", await vbdPath(beta, "cloud"), base);
 });
 
@@ -142,8 +133,4 @@ test("recovery points keep their undo logs, and a restore brings the older point
   await sendPoint();
   await sojournJson(alpha, "restore", domain, "--point", older.name, "--yes");
   expect(sha256(await vbdPath(alpha, domain))).toBe(older.digest);
-  expect([hasReceivedOnLanes(beta, POINTS_PROTOCOL), hasReceivedOnLanes(alpha, RESTORE_PROTOCOL)]).toEqual([
-    true,
-    true,
-  ]);
 });
