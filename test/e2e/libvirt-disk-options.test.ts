@@ -1,5 +1,6 @@
 /** Takes each setting of a libvirt disk that reaches QEMU through `create`, a recovery point, a migration and a start. */
 
+import { readFileSync } from "node:fs";
 import { afterAll, beforeAll, describe, expect, test } from "vitest";
 import { variants } from "../seeded.ts";
 import { type Disk, LACK, type Stage, stallAt, startStage, Vm } from "./libvirt-disk-stage.ts";
@@ -96,6 +97,12 @@ describe.skipIf(LACK !== undefined)(
         await vm.virsh(`qemu-monitor-command ${vm.name} --hmp '${discard}'`);
         await stall.release();
         await moved;
+        await expectUnchanged();
+        expect(readFileSync(beta.logPath, "utf8")).not.toContain("could not be connected in advance");
+
+        // The arguments of the second monitor stay in the running machine only, and work for its next QEMU too.
+        expect(await vm.virsh(`dumpxml --inactive ${vm.name}`)).not.toContain("qemu:");
+        await vm.virsh(`managedsave ${vm.name}; start ${vm.name}`);
         await expectUnchanged();
 
         await beta.call("destroy", { domain: vm.name });

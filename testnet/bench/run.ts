@@ -2,6 +2,7 @@
 
 import { runBusy } from "./busy.ts";
 import { runGuestIo } from "./guest-io.ts";
+import { runLibvirt } from "./libvirt.ts";
 import { runLinks } from "./links.ts";
 import { runMigrate } from "./migrate.ts";
 import { runSilence } from "./silence.ts";
@@ -15,6 +16,7 @@ import { runXenTracker } from "./xen-tracker.ts";
 const BENCHES: Record<string, (args: readonly string[]) => Promise<boolean>> = {
   busy: runBusy,
   "guest-io": runGuestIo,
+  libvirt: runLibvirt,
   links: runLinks,
   migrate: runMigrate,
   silence: runSilence,

@@ -119,10 +119,14 @@ export function mountNamespaceOf(pid: number): string | undefined {
 export function killProcessesWithin(namespace: string): void {
   if (namespace === mountNamespaceOf(process.pid)) throw new Error("the whole machine would be killed");
   for (let left = 100; left > 0; left--) {
-    const found = pids().filter((pid) => mountNamespaceOf(pid) === namespace);
+    const found = processesWithin(namespace);
     if (found.length === 0) return;
     for (const pid of found) killQuietly(pid);
   }
+}
+
+export function processesWithin(namespace: string): number[] {
+  return pids().filter((pid) => mountNamespaceOf(pid) === namespace);
 }
 
 /** Kills the process and its group. Daemons and guests lead a group; a daemon's includes its data process. */

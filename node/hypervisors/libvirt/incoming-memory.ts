@@ -15,6 +15,7 @@ import { qemuProcessOf } from "./guest-process.ts";
 import type { Libvirt } from "./libvirt.ts";
 import { needsTunnel, openTunnel } from "./migration-tunnel.ts";
 import { createPipe, removePipe, servePipe } from "./restore-pipe.ts";
+import { withSecondMonitor } from "./second-monitor.ts";
 
 /** How long a restore may continue after its stream has ended. Then it is destroyed. */
 const RESTORE_END_MS = 20_000;
@@ -28,6 +29,8 @@ export type ReceivingDeps = {
   pipePath: string;
   /** Called whenever a restore of the VM has begun. `restored` settles when that call ends. */
   began(restored: Promise<unknown>): void;
+  /** Called when the restore's QEMU waits for the memory, which it gets only afterwards. Never rejects. */
+  prepare(qemu: ProcessFile | undefined): Promise<void>;
   /** Watches the restored guest until it may run. */
   frozen: Pick<FrozenGuests, "watch" | "release">;
   /** Called when the arrival is given up. */
@@ -35,7 +38,7 @@ export type ReceivingDeps = {
 };
 
 type Attempt = {
-  /** Resolves when QEMU reads the pipe. Rejects if it never will. */
+  /** Resolves when QEMU reads the pipe, and is prepared. Rejects if it never will. */
   pipe: Promise<Writable>;
   restored: Promise<unknown>;
   /** Resolves only if the restore fails. */
@@ -136,21 +139,25 @@ export class LibvirtTaker implements StreamTaker {
 }
 
 async function begin(deps: ReceivingDeps): Promise<Attempt> {
-  const { libvirt, uuid, xml, began } = deps;
+  const { libvirt, uuid, began, prepare } = deps;
+  const xml = withSecondMonitor(deps.xml);
   const isTunnelled = needsTunnel(xml, await libvirt.version());
-  const { pipe, restored } = await (isTunnelled ? openTunnel(libvirt, uuid, xml) : beginRestore(deps));
+  const { pipe, restored } = await (isTunnelled
+    ? openTunnel(libvirt, uuid, xml)
+    : beginRestore({ ...deps, xml }));
   const failure = restored.then(
     () => new Promise<Error>(() => undefined),
     (error: Error) => error,
   );
   began(restored);
-  const attempt: Attempt = { pipe, restored, failure, hasData: false };
-  // Find the process now, so that the frozen guest need not wait for that. Ignore the error: `pass` reports it.
-  pipe
-    .then(() => {
-      attempt.qemu = qemuProcessOf(libvirt.socketFolder, uuid);
-    })
-    .catch(() => undefined);
+  const prepared = pipe.then(async (opened) => {
+    attempt.qemu = qemuProcessOf(libvirt.socketFolder, uuid);
+    await prepare(attempt.qemu);
+    return opened;
+  });
+  // Ignore the error: `pass` reports it.
+  prepared.catch(() => undefined);
+  const attempt: Attempt = { pipe: prepared, restored, failure, hasData: false };
   return attempt;
 }
 

@@ -42,6 +42,7 @@ import type { QmpClient } from "../qmp/qmp-client.ts";
 import type { QmpLease } from "../qmp/qmp-connections.ts";
 import { type VolumeStore, volumeStoreOf } from "../volume-stores.ts";
 import { Arrivals, bootedFile, pathsOf } from "./arrivals.ts";
+import { ArrivingDisks } from "./arriving-disks.ts";
 import { libvirtCommonCpu } from "./common-cpu.ts";
 import type { LibvirtConfig } from "./config.ts";
 import { type LibvirtHostOptions, parseLibvirtConfig } from "./config.ts";
@@ -100,7 +101,6 @@ export type LibvirtHypervisorOptions = {
 
 const SHUTDOWN_TIMEOUT_MS = 120_000;
 const STATE_POLL_MS = 250;
-const FOLDER_POLL_MS = 100;
 /**
  * QEMU may stop an idle guest a moment before the freeze. The guest then stays stopped for up to this long. Resuming it
  * would need a new memory stream and a new restore at the destination, which takes longer.
@@ -130,6 +130,8 @@ export class LibvirtHypervisor implements Hypervisor, Adoption, Compatibility, M
   readonly #watched = new WeakSet<QmpClient>();
   /** The restores in `arriving` that have succeeded. */
   readonly #restored = new WeakSet<Promise<unknown>>();
+  /** The disks of arriving VMs in their present QEMUs. */
+  readonly #arrivingDisks = new Map<string, ArrivingDisks>();
   /** The receivers of the memory of arriving domains. */
   readonly #takers = new Map<string, LibvirtTaker>();
   readonly #definitions: Definitions;
@@ -387,11 +389,9 @@ export class LibvirtHypervisor implements Hypervisor, Adoption, Compatibility, M
   async makeReady(id: string): Promise<void> {
     if (this.#ready.has(id)) return;
     const spec = await this.#specOf(id);
-    const { uuid, xml } = parseLibvirtConfig(spec.config);
-    await this.#deps.arriving.get(uuid);
-    const client = await this.#client(id);
-    const { exports: socketPath } = await this.#deps.sockets.of(uuid);
-    await connectVbds(client, spec.vbds, { socketPath, formats: formatOptionsIn(xml) });
+    await this.#deps.arriving.get(this.uuidOf(spec.config));
+    const disks = this.#arrivingDisks.get(id) ?? new ArrivingDisks(this.#deps, spec);
+    await disks.connect(await this.#client(id));
     this.#ready.add(id);
   }
 
@@ -430,6 +430,7 @@ export class LibvirtHypervisor implements Hypervisor, Adoption, Compatibility, M
     const config = parseLibvirtConfig(spec.config);
     this.#ready.delete(spec.id);
     this.#takers.delete(spec.id);
+    this.#arrivingDisks.delete(spec.id);
     this.#deps.arriving.delete(config.uuid);
     await this.#arrivals.owns(spec);
     // End NBD mode here: no QEMU event will, because the disks were opened before QEMU accepted commands.
@@ -497,6 +498,7 @@ export class LibvirtHypervisor implements Hypervisor, Adoption, Compatibility, M
     const { uuid } = parseLibvirtConfig(spec.config);
     this.#ready.delete(spec.id);
     this.#takers.delete(spec.id);
+    this.#arrivingDisks.delete(spec.id);
     this.#deps.arriving.delete(uuid);
     await this.#deps.elsewhere.leaves(uuid, pathsOf(spec));
   }
@@ -587,28 +589,15 @@ export class LibvirtHypervisor implements Hypervisor, Adoption, Compatibility, M
         this.#ready.delete(spec.id);
         this.#release(spec.id);
         this.#deps.qmp.expect(uuid, restored);
-        void this.#openSockets(uuid, restored);
+        this.#arrivingDisks.set(spec.id, new ArrivingDisks(this.#deps, spec));
       },
+      prepare: async (qemu) => this.#arrivingDisks.get(spec.id)?.prepare(qemu),
       discarded: () => this.#staysAway(spec),
     });
     began.catch(() => this.#staysAway(spec));
     const taker = await began;
     this.#takers.set(spec.id, taker);
     return new FramedIncomingMemory(taker);
-  }
-
-  /**
-   * Opens the VM's sockets as soon as libvirt has made their folder, so that the frozen guest need not wait for that.
-   */
-  async #openSockets(uuid: string, restored: Promise<unknown>): Promise<void> {
-    const over = new AbortController();
-    const end = (): void => over.abort();
-    restored.then(end, end);
-    while (!over.signal.aborted) {
-      const sockets = await this.#deps.sockets.of(uuid).catch(() => undefined);
-      if (sockets !== undefined) return;
-      await pause(FOLDER_POLL_MS);
-    }
   }
 
   async inspect(id: string): Promise<Record<string, unknown>> {

@@ -6,6 +6,7 @@ import { isRefusal, unlessRefused } from "./libvirt-error.ts";
 import type { RpcConnection } from "./rpc-connection.ts";
 import { RpcPool } from "./rpc-pool.ts";
 import { type DomainRef, domainArgument, readDomainRef } from "./rpc-protocol.ts";
+import { withoutSecondMonitor } from "./second-monitor.ts";
 import { withVolumePaths } from "./volumes.ts";
 import * as xdr from "./xdr.ts";
 import { changedAt, elementsAt, parseXml, textAt, treeOf, writeXml } from "./xml.ts";
@@ -114,7 +115,7 @@ export class Libvirt {
       (isInactive ? XML_FLAG.inactive : 0) |
       (isMigratable ? XML_FLAG.migratable : 0);
     const reply = await this.#rpc.call("DOMAIN_GET_XML_DESC", domainArgument(uuid), xdr.int(flags));
-    return withVolumePaths(this, reply.string().trimEnd());
+    return withVolumePaths(this, withoutSecondMonitor(reply.string()).trimEnd());
   }
 
   /** Returns the VM's definition in a form that can be passed to `define`. */
@@ -291,7 +292,7 @@ export class Libvirt {
   async snapshotXml(uuid: string, name: string): Promise<string> {
     const values = [xdr.string(name), domainArgument(uuid), xdr.int(XML_FLAG.secure)];
     const reply = await this.#rpc.call("DOMAIN_SNAPSHOT_GET_XML_DESC", ...values);
-    return withVolumePaths(this, reply.string().trimEnd());
+    return withVolumePaths(this, withoutSecondMonitor(reply.string()).trimEnd());
   }
 
   /** Gives libvirt the record of a snapshot that exists in the VM's images. */

@@ -31,6 +31,9 @@ import { formatOptions } from "./qcow2-nodes.ts";
 import { ignoreRefusal, type QmpClient } from "./qmp-client.ts";
 import { childNode, exportOptions, upperOptions, vbdNode } from "./vbd-nodes.ts";
 
+/** `socketPath`: where QEMU reaches our exports. */
+type Exports = { socketPath: string; formats: FormatOptions };
+
 /** Returns the options for the device's upper node on top of `child`. They keep the disk's `<driver>` settings. */
 export function optionsAbove(disk: LibvirtDisk, child: string, formats: FormatOptions): BlockdevOptions {
   const { name, index, node, format, backing } = disk;
@@ -74,15 +77,24 @@ export async function putUpperNodes(
   }
 }
 
+/** Connects a VM that has not run here yet to our exports. */
+export async function connectVbds(qmp: QmpClient, vbds: readonly Vbd[], exports: Exports): Promise<void> {
+  await connectImages(qmp, await prepareVbds(qmp, vbds, exports));
+}
+
 /**
- * Connects a VM that has not run here yet to our exports. Our node is created directly on the export, not above
- * libvirt's node: in a received VM that one is inactive, and QEMU allows no active node above an inactive one.
+ * Does all of `connectVbds` that QEMU allows before it has loaded a guest, and returns the rest for `connectImages`. A
+ * qcow2 image stays on its file: QEMU opens it after the load, and may write to it, which our export would not answer
+ * before the handover.
+ *
+ * Our node is created directly on the export, not above libvirt's node: in a received VM that one is inactive, and QEMU
+ * allows no active node above an inactive one.
  */
-export async function connectVbds(
+export async function prepareVbds(
   qmp: QmpClient,
   vbds: readonly Vbd[],
-  { socketPath, formats }: { socketPath: string; formats: FormatOptions },
-): Promise<void> {
+  { socketPath, formats }: Exports,
+): Promise<BlockdevOptions[]> {
   const graph = await readGraph(qmp, vbds);
   const disks = allDisksOf(graph);
   for (const disk of disks) refuseOtherFilters(graph, disk);
@@ -93,6 +105,7 @@ export async function connectVbds(
     list.find(({ qdev }) => qdev === device || qdev?.startsWith(`${device}/`))?.inserted?.["node-name"];
   const changed = disks.find((disk) => used(devices, disk) !== used(graph.devices, disk));
   if (changed !== undefined) throw changedDisk(vbds[changed.index]!);
+  const images: BlockdevOptions[] = [];
   await Promise.all(
     disks.map(async (disk) => {
       const child = childNode(vbdNode(disk.index));
@@ -100,7 +113,7 @@ export async function connectVbds(
       const options = optionsAbove(disk, child, formats);
       if (disk.format !== undefined) {
         await qmp.execute("blockdev-add", file);
-        await qmp.execute("blockdev-reopen", { options: [options] });
+        images.push(options);
         return;
       }
       if (disk.upper === undefined) await qmp.execute("blockdev-add", { ...options, file });
@@ -109,6 +122,12 @@ export async function connectVbds(
       await setDrive(qmp, disk, vbdNode(disk.index));
     }),
   );
+  return images;
+}
+
+/** Puts the qcow2 images on our exports, with one command. */
+export async function connectImages(qmp: QmpClient, options: readonly BlockdevOptions[]): Promise<void> {
+  if (options.length > 0) await qmp.execute("blockdev-reopen", { options });
 }
 
 /** Lets the guest use libvirt's nodes again, and removes our nodes and locks. */

@@ -157,6 +157,7 @@ export async function byVirsh(stage: LibvirtStage, hops: number, say: Say): Prom
       );
       stage.at = to;
       await stage.verify();
+      await until("the guest runs", () => stage.watch.runsOn(to.name) || undefined);
       pauses.push(stage.watch.look().pauseMs);
       say(`${from.name} -> ${to.name} by virsh migrate: pause ${Math.round(pauses.at(-1)!)} ms`);
     }

@@ -40,6 +40,11 @@ export class RunWatch {
     this.#changes = [{ host, runs: true, atMs: Date.now() }];
   }
 
+  /** True if the guest has been heard to run on `host` since `begin`. */
+  runsOn(host: string): boolean {
+    return this.#changes.some((change) => change.host === host && change.runs);
+  }
+
   /** Since `begin`: the longest time in which no guest ran, and the longest in which two did. */
   look(): { pauseMs: number; twiceMs: number } {
     const running = new Set<string>();

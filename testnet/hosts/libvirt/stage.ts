@@ -25,6 +25,13 @@ async function startInstalled(libvirt: LibvirtHosts, host: string, what: Install
   await libvirt.virsh(host, `autostart ${what.name}; start ${what.name}`);
 }
 
+type Setup = {
+  name: string;
+  startAll(libvirt: LibvirtHosts): Promise<void>;
+  hasLinks?: boolean;
+  hasWitness?: boolean;
+};
+
 export class LibvirtStage {
   readonly libvirt: LibvirtHosts;
   readonly cluster: Cluster;
@@ -33,6 +40,8 @@ export class LibvirtStage {
   /** The host that has the domain. */
   at: ClusterHost;
   #uptimeMs = 0;
+  /** True if the guest has no operating system, and so cannot check itself. */
+  #isBare = false;
 
   private constructor(libvirt: LibvirtHosts, cluster: Cluster, name: string, watch?: RunWatch) {
     this.libvirt = libvirt;
@@ -54,10 +63,29 @@ export class LibvirtStage {
     what: Installation,
     { hasLinks = false, hasWitness = false, startGuests = startInstalled } = {},
   ): Promise<LibvirtStage> {
+    const startAll = (libvirt: LibvirtHosts): Promise<void> => startGuests(libvirt, NAMES[0], what);
+    return LibvirtStage.#start(releases, { name: what.name, startAll, hasLinks, hasWitness });
+  }
+
+  /** Like `start`, for a guest without an operating system, which `startAll` starts on the first host. */
+  static async startBare(
+    releases: Releases,
+    name: string,
+    startAll: Setup["startAll"],
+  ): Promise<LibvirtStage> {
+    const stage = await LibvirtStage.#start(releases, { name, startAll });
+    stage.#isBare = true;
+    return stage;
+  }
+
+  static async #start(
+    releases: Releases,
+    { name, startAll, hasLinks, hasWitness }: Setup,
+  ): Promise<LibvirtStage> {
     const libvirt = await LibvirtHosts.start(NAMES, releases);
     const installing = async (): Promise<void> => {
       await Promise.all(NAMES.map((host) => furnish(libvirt, host)));
-      await startGuests(libvirt, NAMES[0], what);
+      await startAll(libvirt);
     };
     const env = { SOJOURN_LOG: process.env.SOJOURN_LOG ?? "info" };
     const place = (name: string): ReturnType<LibvirtHosts["place"]> =>
@@ -67,7 +95,7 @@ export class LibvirtStage {
       Cluster.start({ names, config, place, env, ...(hasLinks && { links: "data" }) }),
       installing(),
     ]);
-    return new LibvirtStage(libvirt, cluster, what.name);
+    return new LibvirtStage(libvirt, cluster, name);
   }
 
   /** The hosts with libvirt. */
@@ -165,6 +193,7 @@ export class LibvirtStage {
 
   /** Lets the guest check its disks and its memory. Throws if it has found an error, or has booted unless `hasBooted`. */
   async verify({ hasBooted = false } = {}): Promise<void> {
+    if (this.#isBare) return;
     const verified = await this.#tell("verify", "verified", ({ uptimeMs }) => {
       if (!hasBooted && Number(uptimeMs) < this.#uptimeMs) throw new Error("the guest has booted again");
       this.#uptimeMs = Number(uptimeMs);

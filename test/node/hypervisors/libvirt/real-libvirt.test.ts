@@ -2,6 +2,7 @@
 
 import { once } from "node:events";
 import {
+  constants,
   existsSync,
   mkdtempSync,
   readdirSync,
@@ -30,6 +31,7 @@ import {
   hookText,
 } from "../../../../node/hypervisors/libvirt/elsewhere.ts";
 import { FirmwareStates } from "../../../../node/hypervisors/libvirt/firmware-state.ts";
+import { qemuProcessOf } from "../../../../node/hypervisors/libvirt/guest-process.ts";
 import { differencesHere } from "../../../../node/hypervisors/libvirt/host-check.ts";
 import { resourcesOf } from "../../../../node/hypervisors/libvirt/host-resources.ts";
 import { Libvirt } from "../../../../node/hypervisors/libvirt/libvirt.ts";
@@ -40,6 +42,7 @@ import {
   MESSAGE_TYPE,
   MessageSplitter,
 } from "../../../../node/hypervisors/libvirt/rpc-protocol.ts";
+import { connectSecondMonitor } from "../../../../node/hypervisors/libvirt/second-monitor.ts";
 import { selfTest } from "../../../../node/hypervisors/libvirt/self-test.ts";
 import { LibvirtSockets } from "../../../../node/hypervisors/libvirt/sockets.ts";
 import { QemuOutgoingMemory } from "../../../../node/hypervisors/qemu/outgoing-memory.ts";
@@ -306,6 +309,21 @@ describe.skipIf(LACK !== undefined)(`a real libvirt${LACK ? ` (this machine lack
     await hypervisor.destroy(ID);
     expect(states.filter((state) => !isOff(state))).toEqual([]);
     expect(await askStatus(libvirt, UUID)).not.toHaveProperty("isSilent");
+  });
+
+  it("connects an arriving guest's disk before its memory comes, through a monitor that is root's alone", async () => {
+    await hypervisor.migrateIn(spec);
+    onTestFinished(() => hypervisor.destroy(ID));
+    const { pid } = qemuProcessOf(libvirt.socketFolder, UUID)!;
+    const xml = await libvirt.xml(UUID, { isMigratable: true });
+    expect(await hosts.virsh(HOST, "dumpxml", UUID)).toContain("sojourn-monitor");
+    expect(xml).not.toMatch(/xmlns:qemu|<qemu:/);
+    const log = readFileSync(hosts.path(HOST, `/var/log/libvirt/qemu/${NAME}.log`), "utf8");
+    const [, terminal] = [...log.matchAll(/redirected to (\S+) \(label sojourn-monitor/g)].at(-1)!;
+    expect(statSync(terminal!)).toMatchObject({ uid: 0, mode: constants.S_IFCHR | 0o600 });
+    const monitor = await connectSecondMonitor(pid, xml);
+    const [device] = await monitor.execute("query-block").finally(() => monitor.close());
+    expect(device!.inserted!.file).toContain(spec.vbds[0]!.exportName);
   });
 
   it("passes the test of `setup` only with the hook, and keeps nothing of its VM", async () => {
