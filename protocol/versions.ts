@@ -24,7 +24,7 @@ export function gapBetween(
 }
 
 /** A pre-release, such as 1.0.0-rc.1, counts as its release. */
-function isBefore(one: string, other: string): boolean {
+export function isBefore(one: string, other: string): boolean {
   const [ones, others] = [numbersOf(one), numbersOf(other)];
   const place = ones.findIndex((number, index) => number !== others[index]);
   return place >= 0 && ones[place]! < others[place]!;

@@ -28,7 +28,7 @@ type CreateCliOptions = RegisterOptions & {
 
 /** The keys of --config for each kind of hypervisor. `configuration.md` explains them. */
 export const SETTING_KEYS = {
-  qemu: "machine cpus cpuModel kernel initrd append nics agent arguments qmp nodes qcow2 layers",
+  qemu: "machine cpus cpuModel kernel initrd append nics agent balloon arguments qmp nodes qcow2 layers",
   xen: "type cpus kernel initrd append vifs vdevs readOnly noDiscard cdroms backend bootloader uuid options tscMode layers",
   wasm: "workload seed fillBytes workingSetBytes opsPerSecond memoryPagesPerSecond touchedMemoryBytes imageOpsPerSecond imageVbds wholeBlocks depth",
 } as const;

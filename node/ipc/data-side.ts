@@ -271,6 +271,8 @@ export type DomainSide = {
     config: string,
     machines: { here: readonly string[]; elsewhere: readonly (readonly string[])[] },
   ): Promise<string>;
+  /** Adds a balloon that reports free pages to the settings of a new QEMU VM. */
+  withBalloon(config: string): Promise<string>;
   /** `isUnattended`: no operator has asked for it, so a device that holds other data is refused. */
   start(query: string, options?: { isUnattended: boolean }): Promise<DomainRecord>;
   halt(query: string, options?: { isDrain?: boolean }): Promise<DomainRecord>;

@@ -40,6 +40,7 @@ describe.skipIf(!hasBoth || !isInstalled("cc"))("with an old QEMU and a new one"
     expect(JSON.parse(config!)).toMatchObject({
       machine: `pc-q35-${installed!.major}.${installed!.minor}`,
       cpuModel: "Nehalem",
+      balloon: true,
     });
     await alpha.call("migrate", { domain: "vm", to: "beta" });
     expect(await beta.call("migrate", { domain: "vm", to: "alpha" })).toMatchObject({ rung: "bitmaps" });

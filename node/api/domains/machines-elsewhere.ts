@@ -1,4 +1,4 @@
-/** Chooses a QEMU machine type for a new VM that the other hosts support, too. Otherwise it could not move to them. */
+/** Chooses a QEMU machine for a new VM that the other hosts support, too. Otherwise it could not move to them. */
 
 import type { CreateParams } from "../../contract/api.ts";
 import { aborted } from "../cluster/host-map.ts";
@@ -7,17 +7,29 @@ import type { ApiDeps } from "../deps.ts";
 const ANSWER_MS = 3_000;
 /** At most this many hosts are asked. */
 const ASKED_MAX = 64;
+/** An earlier version refuses a VM whose settings have a balloon. */
+const BALLOON_SINCE = "0.7.0";
+
+type Deps = Pick<ApiDeps, "peers" | "membership" | "versions" | "data">;
 
 /**
- * Returns a new VM's settings. For QEMU, adds a machine type that the other hosts support, too. `note` tells the user
- * of hosts whose types are not known.
+ * Returns a new VM's settings. For QEMU, adds a machine type and a balloon, as far as the other hosts support them.
+ * `note` tells the user of hosts whose types are not known.
  */
 export async function settingsOfNew(
-  deps: Pick<ApiDeps, "peers" | "membership" | "data">,
+  deps: Deps,
   { hypervisor, config }: Pick<CreateParams, "hypervisor" | "config">,
   note: (text: string) => void,
 ): Promise<string> {
   if (hypervisor !== "qemu") return config;
+  const [settings, mayHaveBalloon] = await Promise.all([
+    withCommonMachine(deps, config, note),
+    deps.versions.allRun(BALLOON_SINCE),
+  ]);
+  return mayHaveBalloon ? deps.data().domains.withBalloon(settings) : settings;
+}
+
+async function withCommonMachine(deps: Deps, config: string, note: (text: string) => void): Promise<string> {
   const here = await deps.data().domains.machines(config);
   if (here.length === 0) return config;
   const answers = await machinesElsewhere(deps);

@@ -13,6 +13,7 @@ import { examineDomain, isForbidden } from "../../hypervisors/libvirt/movable.ts
 import { RESTART } from "../../hypervisors/libvirt/rpc-connection.ts";
 import type { DomainRef } from "../../hypervisors/libvirt/rpc-protocol.ts";
 import { filesInUse } from "../../hypervisors/libvirt/used-files.ts";
+import { elementsAt, parseXml } from "../../hypervisors/libvirt/xml.ts";
 import { type Version, whyTooOld } from "../../hypervisors/qemu/version.ts";
 import { MARK } from "../../system/marked-file.ts";
 import { dataMountOf } from "../setup/data-mount.ts";
@@ -118,9 +119,13 @@ async function examineDomains(libvirt: Libvirt, qemu: Version | undefined): Prom
   const all = await libvirt.domains();
   const checked = all.toSorted((a, b) => a.name.localeCompare(b.name)).slice(0, DOMAINS_MAX);
   const findings: Finding[] = [];
+  const unreported: string[] = [];
   for (const domain of checked) {
     const obstacle = await obstacleOf(libvirt, domain, qemu);
-    if (obstacle === undefined) continue;
+    if (obstacle === undefined) {
+      if (await keepsFreePages(libvirt, domain)) unreported.push(domain.name);
+      continue;
+    }
     const { reason, remedy, costs = `${domain.name} cannot move` } = obstacle;
     const found = `${domain.name}: ${reason}`;
     findings.push({ what: "libvirt's domains", state: "limited", found, costs, remedy });
@@ -134,6 +139,31 @@ async function examineDomains(libvirt: Libvirt, qemu: Version | undefined): Prom
       found: `${checked.length - findings.length} of ${of} can move`,
     },
     ...findings,
+    ...freePagesAdvice(unreported),
+  ];
+}
+
+/** True if the VM has a balloon, but its next guest will not report free memory through it. */
+async function keepsFreePages(libvirt: Libvirt, { uuid }: DomainRef): Promise<boolean> {
+  const xml = await unlessRefused(libvirt.xml(uuid, { isInactive: true }));
+  const balloons = xml === undefined ? [] : elementsAt(parseXml(xml), "devices", "memballoon");
+  return balloons.some(
+    ({ attributes }) => attributes.model?.startsWith("virtio") && attributes.freePageReporting === undefined,
+  );
+}
+
+/** The state is `ok`, because this is libvirt's default, and must not stop a rolling maintenance. */
+function freePagesAdvice(names: readonly string[]): Finding[] {
+  if (names.length === 0) return [];
+  return [
+    {
+      what: "free memory",
+      state: "ok",
+      found: `not reported by ${names.join(", ")}`,
+      costs: "a migration also sends the memory that a guest has freed",
+      remedy:
+        "add freePageReporting='on' to <memballoon> with `virsh edit`; it counts from the VM's next start",
+    },
   ];
 }
 

@@ -9,6 +9,7 @@ import { HOSTS_PROTOCOL } from "../../../protocol/limits.ts";
 import type { MemberStatus } from "../../../protocol/membership/messages.ts";
 import {
   gapBetween,
+  isBefore,
   type Release,
   releaseUpTo060,
   VERSION_PROTOCOL,
@@ -136,6 +137,14 @@ export class HostVersions {
     await untilAborted(Promise.all(asked), AbortSignal.timeout(SURVEY.waitMs)).catch(() => undefined);
     const hosts = Object.keys(this.#refused.read()).filter((host) => membership.isMember(host));
     return hosts.flatMap((host) => this.knownGap(host) ?? []);
+  }
+
+  /** True if every member is known to run this version or a later one. */
+  async allRun(version: string): Promise<boolean> {
+    const { membership } = this.#deps;
+    await this.survey();
+    const members = membership.views().filter(({ host }) => membership.isMember(host));
+    return members.every(({ host }) => !isBefore(this.#lastOf(host)?.version ?? "0.0.0", version));
   }
 
   #told(): Release {

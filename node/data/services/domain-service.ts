@@ -4,7 +4,7 @@ import { untilAborted } from "../../../storage/turns.ts";
 import type { CreateParams, SetParams, VerifyReport } from "../../contract/api.ts";
 import { NodeError } from "../../errors/errors.ts";
 import type { CpuOffer, Hypervisor } from "../../hypervisors/hypervisor.ts";
-import { isMachineOpen, machinesOf, withMachine } from "../../hypervisors/qemu/new-machine.ts";
+import { isMachineOpen, machinesOf, withBalloon, withMachine } from "../../hypervisors/qemu/new-machine.ts";
 import type {
   ChangedDomain,
   DomainSide,
@@ -64,6 +64,10 @@ export class DomainService implements DomainSide {
 
   async withMachine(config: string, machines: Parameters<typeof withMachine>[1]): Promise<string> {
     return withMachine(config, machines);
+  }
+
+  async withBalloon(config: string): Promise<string> {
+    return withBalloon(config);
   }
 
   start(query: string, options?: { isUnattended: boolean }): Promise<DomainRecord> {

@@ -89,6 +89,7 @@ export function qemuArguments(
     ...(config.agent === true
       ? agentArguments(opened ? `fd=${opened.agent}` : `path=${quoted(agentSocketOf(folder))}`)
       : []),
+    ...balloonArguments(spec, config),
     ...config.arguments,
     // For a VM that is being received: start QEMU without running the guest. The guest is started later, when its
     // memory is loaded and the VM belongs to this host.
@@ -144,6 +145,14 @@ export function checkQemuSpec(
   const has = `${vbds.length} disks${nics.length === 0 ? "" : ` and ${nics.length} network cards`}`;
   const reason = `the machine has ${places} PCI slots for disks and network cards, and this VM has ${has}; leave out ${tooMany}`;
   throw badSpec("vbds", reason);
+}
+
+/** The balloon only reports free pages. It is left out if the other devices need all PCI slots. */
+function balloonArguments({ vbds }: DomainSpec, { balloon, nics, agent }: QemuConfig): string[] {
+  const hasSlot = vbds.length + nics.length + (agent === true ? 1 : 0) < PC_PLACES;
+  return balloon === true && hasSlot
+    ? ["-device", "virtio-balloon-pci,id=balloon,free-page-reporting=on"]
+    : [];
 }
 
 /** `pvpanic` lets the guest's kernel report a panic. Only PCs, the machines with an ISA bus, have it. */

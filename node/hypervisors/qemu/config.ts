@@ -69,6 +69,12 @@ export const QemuConfig = z.strictObject({
         '"model" is another card than virtio-net-pci',
     ),
   agent: z.boolean().optional().describe("a channel to the QEMU guest agent, for `--quiesce`"),
+  balloon: z
+    .boolean()
+    .optional()
+    .describe(
+      "a balloon through which the guest reports free memory, which then does not migrate. `create` stores true in new VMs once all hosts run 0.7.0 or later",
+    ),
   arguments: z
     .array(z.string().max(TEXT_MAX))
     .max(ARGUMENTS_MAX)

@@ -7,7 +7,7 @@ import { toType } from "../../../protocol/command-text.ts";
 import { errnoOf } from "../../../storage/errors.ts";
 import { ProgramFailed, QUICK_MS, runProgram } from "../../system/run.ts";
 import { HypervisorError } from "../errors.ts";
-import { DEFAULT_MACHINE, parseQemuConfig } from "./config.ts";
+import { DEFAULT_MACHINE, isPc, parseQemuConfig } from "./config.ts";
 import { isOlder } from "./version.ts";
 
 const VERSIONED = /^pc-q35-(\d+)\.(\d+)$/;
@@ -54,6 +54,13 @@ export function withMachine(
   const common = known.filter((name) => others.every((list) => list.includes(name)));
   const machine = newestOf(common) ?? newestOf(known) ?? DEFAULT_MACHINE;
   return machine === DEFAULT_MACHINE ? text : JSON.stringify({ ...settingsIn(text), machine });
+}
+
+/** Adds a balloon to the settings of a new VM, unless its QEMU runs already, or its own arguments may add one. */
+export function withBalloon(text: string): string {
+  const { balloon, qmp, machine, arguments: args } = parseQemuConfig(text);
+  if (balloon !== undefined || qmp !== undefined || args.length > 0 || !isPc(machine)) return text;
+  return JSON.stringify({ ...settingsIn(text), balloon: true });
 }
 
 /**

@@ -3,7 +3,7 @@
 import { expect, test } from "vitest";
 import type { ApiDeps } from "../../../node/api/deps.ts";
 import { settingsOfNew } from "../../../node/api/domains/machines-elsewhere.ts";
-import { isMachineOpen, withMachine } from "../../../node/hypervisors/qemu/new-machine.ts";
+import { isMachineOpen, withBalloon, withMachine } from "../../../node/hypervisors/qemu/new-machine.ts";
 
 const OLD = ["pc-q35-6.2", "pc-q35-7.2"];
 const NEW = [...OLD, "pc-q35-8.2", "pc-q35-9.0", "pc-q35-10.0"];
@@ -11,7 +11,7 @@ const NEW = [...OLD, "pc-q35-8.2", "pc-q35-9.0", "pc-q35-10.0"];
 type Answer = readonly string[] | "refuses" | "is silent";
 
 /** `others`: what each other host answers. Fills `asked` with the hosts that are asked. */
-function partsOf(others: Record<string, Answer>, asked: string[] = []): ApiDeps {
+function partsOf(others: Record<string, Answer>, asked: string[] = [], areUpdated = false): ApiDeps {
   const ask = async (host: string) => {
     asked.push(host);
     const answer = others[host]!;
@@ -25,6 +25,7 @@ function partsOf(others: Record<string, Answer>, asked: string[] = []): ApiDeps 
   const data = {
     domains: {
       machines: async (config = "") => (isMachineOpen(config) ? NEW : []),
+      withBalloon: async (config: string) => withBalloon(config),
       withMachine: async (...given: Parameters<typeof withMachine>) => withMachine(...given),
     },
   };
@@ -32,6 +33,7 @@ function partsOf(others: Record<string, Answer>, asked: string[] = []): ApiDeps 
   return {
     peers: { ask, nameOf: (host: string) => host },
     membership: { views: () => views },
+    versions: { allRun: async () => areUpdated },
     data: () => data,
   } as unknown as ApiDeps;
 }
@@ -62,4 +64,17 @@ test("no host is asked for a domain that names its machine, runs already, or is 
     expect(await created(deps, config)).toBe(config);
   expect(await created(deps, "{}", "wasm")).toBe("{}");
   expect(asked).toEqual([]);
+});
+
+test("a new VM gets a balloon once all hosts know it, unless its settings decide otherwise", async () => {
+  const updated = partsOf({ beta: NEW }, [], true);
+  expect(await created(updated)).toBe('{"balloon":true}');
+  expect(await created(partsOf({ beta: NEW }))).toBe("{}");
+  for (const own of [
+    { balloon: false },
+    { qmp: "/run/vm.qmp" },
+    { arguments: ["-usb"] },
+    { machine: "microvm" },
+  ])
+    expect(JSON.parse(await created(updated, JSON.stringify(own)))).toEqual(own);
 });

@@ -31,7 +31,9 @@ test("a QEMU domain with more disks and network cards than its machine has place
     const config = parseQemuConfig(JSON.stringify({ nics, ...settings }));
     return qemuArguments(spec, config, { folder, host, mode: "boot" });
   };
-  build(29);
+  // The balloon gives way to the last disk.
+  expect(build(28, { balloon: true }).join()).toContain("virtio-balloon");
+  expect(build(29, { balloon: true })).toHaveLength(build(29).length);
   build(40, { machine: "virt-9.0" });
   build(40, { arguments: ["-set", "device.vbd30-device.addr=01.1"] });
   expect(() => build(40)).toThrow(/40 disks and 1 network cards; leave out 11/);

@@ -70,6 +70,16 @@ test.each([["0.6.0"], [OWN], [{ version: "0.8.0", oldest: "0.7.0", more: true }]
 );
 
 test.each([
+  ["0.6.0", false],
+  [undefined, false],
+  [OWN, true],
+])("all hosts run 0.7.0, if the other one tells %j: %s", async (runs, expected) => {
+  const { alpha, beta } = stage();
+  await beta(runs);
+  expect(await alpha().versions.allRun("0.7.0")).toBe(expected);
+});
+
+test.each([
   ["0.4.0", "beta runs a Sojourn before 0.6.0", "update beta to 0.6.0, or stop its VMs and install 0.7.0"],
   [
     { version: "0.9.0", oldest: "0.8.0" },

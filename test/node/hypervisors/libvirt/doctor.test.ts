@@ -35,6 +35,15 @@ describe.each(VERSIONS)("doctor with libvirt %s", (version) => {
     expect(await troubles()).toEqual([]);
   });
 
+  it("advises free page reporting until the VM's definition has it", async () => {
+    const options = { socketFolder: host.socketFolder, imageFolder: "/images", dataDir: "/data" };
+    const advice = async () =>
+      (await examineLibvirt(options, host.root)).filter(({ what }) => what === "free memory");
+    expect(await advice()).toMatchObject([{ state: "ok", found: "not reported by web" }]);
+    host.change("dumpxml--inactive", (xml) => xml.replace("<memballoon", "$& freePageReporting='on'"));
+    expect(await advice()).toEqual([]);
+  });
+
   it("says that libvirt does not run", async () => {
     host.server.stop();
     expect(await troubles()).toEqual([

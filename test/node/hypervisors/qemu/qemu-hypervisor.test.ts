@@ -12,6 +12,7 @@ import {
   type QemuHostOptions,
   withProcessor,
 } from "../../../../node/hypervisors/qemu/config.ts";
+import { withBalloon } from "../../../../node/hypervisors/qemu/new-machine.ts";
 import { QemuHypervisor } from "../../../../node/hypervisors/qemu/qemu-hypervisor.ts";
 import { QmpConnections } from "../../../../node/hypervisors/qmp/qmp-connections.ts";
 import { frameHead } from "../../../../node/hypervisors/stream-frames.ts";
@@ -210,6 +211,17 @@ describe.skipIf(!canRun)("with QEMU 9 or newer and an assembler", () => {
       }
       const property = "unavailable-features";
       expect(await client.execute("qom-get", { path, property })).toEqual([]);
+    });
+
+    it("the balloon of a new VM reports free pages", async () => {
+      const qmp = new QmpConnections();
+      const runDir = join(vbds.dir, "a");
+      hypervisor = new QemuHypervisor({ runDir, host: hostOptions(vbds), qmp });
+      await start(JSON.parse(withBalloon("{}")));
+      const { client } = await qmp.acquire(new DomainFolder({ runDir, id: ID }).controlPath);
+      expect(await client.execute("qom-get", { path: "balloon", property: "free-page-reporting" })).toBe(
+        true,
+      );
     });
 
     it("a QEMU domain has crashed when its guest's kernel reports a panic", async () => {
