@@ -173,6 +173,19 @@ export function attachmentContract(
         expect([...attachment.written()[0]!]).toEqual([0, 1, 2]);
       });
 
+      test("a guest counts as unwritten only until its next write", async () => {
+        await attachment.endWindow();
+        const reader = await attachment.openPassReader?.();
+        for (const vbd of reader === undefined ? [] : [0, 1]) {
+          await guest.write(vbd, 0, BLOCK_SIZE_BYTES, 0x58);
+          expect(await reader!.isUnwritten()).toBe(false);
+          await reader!.harvest();
+          expect(await reader!.isUnwritten()).toBe(!reader!.keepsMarks);
+        }
+        await reader?.close();
+        expect([...attachment.written()[0]!]).toEqual(reader === undefined ? [] : [0]);
+      });
+
       test("a cut shows all disks as they were at one instant, while the guest writes on", async () => {
         const points = attachment.points!;
         await points.begin();

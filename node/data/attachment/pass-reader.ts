@@ -15,6 +15,7 @@ export type ReadAttachment = {
   /** Throws if the disks were closed, or their guest has ended. */
   store(vbd: VbdIndex): BlockStore;
   harvest(): Promise<void>;
+  isUnwritten(): Promise<boolean>;
   begin(): Promise<void>;
   end(): Promise<void>;
 };
@@ -61,6 +62,11 @@ export class PassReader {
   /** Gives the guest's completed writes to all trackers of writes, and to `Attachment.written`. */
   harvest(): Promise<void> {
     return this.#attachment.harvest();
+  }
+
+  /** True if the guest has certainly completed no write since the last harvest. */
+  isUnwritten(): Promise<boolean> {
+    return this.#attachment.isUnwritten();
   }
 
   /**

@@ -60,6 +60,11 @@ export interface VbdHolder {
   /** True if the tracker has recorded every write since it was started. */
   isTracking(tracker: string): Promise<boolean>;
   /**
+   * True if the guest uses its disks directly, and the tracker is unbroken and has no mark. This costs far less than a
+   * harvest. The method is missing if the holder cannot tell.
+   */
+  isUnwritten?(tracker: string): Promise<boolean>;
+  /**
    * Returns the blocks that the tracker has recorded as written; it goes on recording. Rejects if a part of its
    * record may have been lost.
    */

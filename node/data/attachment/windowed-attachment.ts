@@ -166,7 +166,15 @@ export abstract class WindowedAttachment implements Attachment {
       if (this.isClosing) throw new Error("the VM's disks were closed");
       return this.store(vbd);
     };
-    return PassReader.open({ begin, end, store, harvest }, holder, this.#options.vbds);
+    const isUnwritten = (): Promise<boolean> => this.exclusive(() => this.#isUnwritten());
+    return PassReader.open({ begin, end, store, harvest, isUnwritten }, holder, this.#options.vbds);
+  }
+
+  async #isUnwritten(): Promise<boolean> {
+    const { tracker } = this;
+    if (tracker === undefined || this.isClosing) return false;
+    refuseResized(this.#options.vbds);
+    return (await (await this.connect())?.isUnwritten?.(tracker)) === true;
   }
 
   refuseOutdated(): void {
@@ -404,7 +412,7 @@ export abstract class WindowedAttachment implements Attachment {
     if (this.#closing !== undefined) return;
     const { native } = this.#mode;
     const holder = await this.connect();
-    if (holder === undefined) return;
+    if (holder === undefined || (await holder.isUnwritten?.(native.tracker))) return;
     if ((await holder.usesExports?.()) || !(await holder.isTracking(native.tracker))) {
       await this.openWindow();
       return this.#endWindow();

@@ -4,7 +4,8 @@
  *    passes: harvest, then copy ──▶ take the snapshot ──▶ copy the rest to a spool file ──▶ send that file
  *                                   └──────────────────── NBD mode ───────────────────┘
  *
- * Without a `PassReader`, the guest is in NBD mode all the time, and the rest goes straight to the target.
+ * Without a `PassReader`, the guest is in NBD mode all the time, and the rest goes straight to the target. If the guest has
+ * written nothing since the target's last snapshot, it needs no NBD mode at all.
  */
 
 import { randomUUID } from "node:crypto";
@@ -26,6 +27,8 @@ export type Lacking = {
   blocks: readonly BlockBitmap[];
   writes: WriteTracker;
   lastRest?: readonly BlockBitmap[];
+  /** True if the target has all of its last snapshot, and no block of a later pass. */
+  isAtSnapshot?: boolean;
 };
 
 export type CopyRequest = SnapshotRequest & {
@@ -46,7 +49,39 @@ export async function copySnapshot(
   disks: Disks,
   asked: CopyRequest,
 ): Promise<SnapshotFacts> {
+  const facts = (await repeatSnapshot(deps, disks, asked)) ?? (await copyChanges(deps, disks, asked));
+  await disks.refuseChanged();
+  asked.lacking.isAtSnapshot = true;
+  return facts;
+}
+
+/** Gives the target's last snapshot the present time. Returns undefined if the guest may have written since. */
+async function repeatSnapshot(
+  { clock, managedDisks }: SnapshotDeps,
+  disks: Disks,
+  { domain, lacking, reader, quiesce, before, atInstant }: CopyRequest,
+): Promise<SnapshotFacts | undefined> {
+  const isEqual = (): boolean => {
+    const written = lacking.writes.peek();
+    return written !== undefined && bytesOf(written) + bytesOf(lacking.blocks) === 0;
+  };
+  // A freeze makes the guest write what it has cached.
+  if (reader === undefined || quiesce || !lacking.isAtSnapshot || !isEqual()) return undefined;
+  return disks.turns.run(async () => {
+    const atMs = Math.round(clock.wallMs());
+    if (!(await reader.isUnwritten())) return undefined;
+    await before?.();
+    // Look again: another reader's harvest may have taken the guest's marks meanwhile.
+    if (!isEqual()) return undefined;
+    atInstant?.(atMs);
+    await managedDisks?.refuseChanged(domain);
+    return { atMs, isFrozen: false };
+  });
+}
+
+async function copyChanges(deps: SnapshotDeps, disks: Disks, asked: CopyRequest): Promise<SnapshotFacts> {
   const { lacking, reader } = asked;
+  lacking.isAtSnapshot = false;
   const request: CopyRequest = {
     ...asked,
     target: {
@@ -57,11 +92,7 @@ export async function copySnapshot(
     snapshotBytesMax: Math.min(asked.snapshotBytesMax, Math.max(0, await deps.room.spareBytes())),
   };
   if (disks.isRunning) await copyPasses(disks, request);
-  const facts = await (reader === undefined
-    ? copyRest(deps, disks, request)
-    : spoolRest(deps, disks, request));
-  await disks.refuseChanged();
-  return facts;
+  return reader === undefined ? copyRest(deps, disks, request) : spoolRest(deps, disks, request);
 }
 
 async function copyPasses(

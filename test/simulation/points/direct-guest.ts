@@ -115,6 +115,11 @@ export class DirectGuest implements VbdHolder {
     return this.#trackers.has(tracker);
   }
 
+  async isUnwritten(tracker: string): Promise<boolean> {
+    this.drain();
+    return !this.keepsMarks && this.isDirect && this.#trackers.get(tracker)?.length === 0;
+  }
+
   async written(tracker: string): Promise<BlockBitmap[]> {
     return this.#setsOf(this.#marksOf(tracker));
   }

@@ -17,9 +17,10 @@ import type { BlockBitmap } from "../../../../protocol/block-bitmap.ts";
 import { BLOCK_SIZE_BYTES, type Generation } from "../../../../protocol/units.ts";
 import type { BlockNodeInfo, TransactionAction } from "../../../hypervisors/qmp/commands.ts";
 import type { QmpClient } from "../../../hypervisors/qmp/qmp-client.ts";
+import { isMapNode } from "../../../hypervisors/qmp/vbd-nodes.ts";
 import type { Harvest } from "../vbd-holder.ts";
 import { isServerTaken, type ReadingOptions, readBitmaps } from "./bitmap-reader.ts";
-import { markEnds, wasCut } from "./end-marks.ts";
+import { hasEndMark, markEnds, wasCut } from "./end-marks.ts";
 
 const NAME = /^(sojourn-\d+-[0-9a-f]{16})-(\d+)$/;
 
@@ -95,6 +96,21 @@ export class DirtyTracker {
     );
   }
 
+  /** True if QEMU records for this tracker, and a harvest would find and change nothing. `all`: QEMU's present nodes. */
+  isEmpty(all: readonly BlockNodeInfo[]): boolean {
+    // A harvest also removes the nodes that a killed process has left.
+    if (all.some((info) => isMapNode(info["node-name"] ?? ""))) return false;
+    return this.#nodes.every((node) => {
+      const info = all.find((each) => each["node-name"] === node);
+      if (info === undefined) return false;
+      const bitmaps = bitmapsOf(info).filter(({ id }) => id === this.id);
+      const isWhole = !this.#rawNodes.includes(node) || hasEndMark(info);
+      return (
+        isWhole && bitmaps.some(({ recording }) => recording) && bitmaps.every(({ count }) => count === 0)
+      );
+    });
+  }
+
   /** Removes this tracker's bitmaps from every node that has one. */
   async drop(qmp: QmpClient): Promise<void> {
     const actions = (await nodesOf(qmp, this.#nodes)).flatMap((info): TransactionAction[] =>
@@ -136,7 +152,7 @@ export class DirtyTracker {
   }
 }
 
-type OwnBitmap = { id: string; name: string; number: number; recording: boolean };
+type OwnBitmap = { id: string; name: string; number: number; recording: boolean; count: number };
 type Found = { node: string; info: BlockNodeInfo; sizeBytes: number; bitmaps: readonly OwnBitmap[] };
 
 /** Thrown if QEMU runs, but another program has removed, disabled or cut a bitmap. */
@@ -170,9 +186,9 @@ export async function nodesOf(qmp: QmpClient, names: readonly string[]): Promise
 }
 
 function bitmapsOf(info: TrackedNode): OwnBitmap[] {
-  return (info["dirty-bitmaps"] ?? []).flatMap(({ name = "", recording }) => {
+  return (info["dirty-bitmaps"] ?? []).flatMap(({ name = "", recording, count }) => {
     const match = NAME.exec(name);
-    return match === null ? [] : [{ id: match[1]!, name, number: Number(match[2]), recording }];
+    return match === null ? [] : [{ id: match[1]!, name, number: Number(match[2]), recording, count }];
   });
 }
 

@@ -22,6 +22,13 @@ export function wasCut(info: BlockNodeInfo): boolean {
   return marksOf(info).some(({ count }) => count === 0);
 }
 
+/** True if the node has a mark at its present end, so it has neither shrunk nor grown since `markEnds`. */
+export function hasEndMark(info: BlockNodeInfo): boolean {
+  return marksOf(info).some(
+    ({ name, count }) => name === `${PREFIX}${info.image["virtual-size"]}` && count > 0,
+  );
+}
+
 /** Gives each node a mark at its present end, unless it has one. Rejects while another program has QEMU's NBD server. */
 export async function markEnds(
   qmp: QmpClient,
@@ -31,7 +38,7 @@ export async function markEnds(
   for (const info of nodes) {
     const [node, size] = [info["node-name"]!, info.image["virtual-size"]];
     const name = `${PREFIX}${size}`;
-    if (size === 0 || marksOf(info).some((mark) => mark.name === name && mark.count > 0)) continue;
+    if (size === 0 || hasEndMark(info)) continue;
     for (const mark of marksOf(info))
       await qmp.execute("block-dirty-bitmap-remove", { node, name: mark.name });
     // No command sets a bit. So write to an empty node of the same size, and copy its bitmap.

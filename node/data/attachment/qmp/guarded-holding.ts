@@ -18,6 +18,8 @@ export function guardedHolding(guest: GuestBond | undefined, holding: Holding): 
           guest?.refuseDisplaced();
           await holder.toExports();
         },
+        // Let a point fail as with a written disk, because its error tells the user of the displaced file.
+        isUnwritten: async (tracker) => isInPlace(guest) && (await holder.isUnwritten?.(tracker)) === true,
         toNative: async (exported) => {
           guest?.refuseDisplaced();
           await holder.toNative(exported);
@@ -25,4 +27,13 @@ export function guardedHolding(guest: GuestBond | undefined, holding: Holding): 
       });
     },
   };
+}
+
+function isInPlace(guest: GuestBond | undefined): boolean {
+  try {
+    guest?.refuseDisplaced();
+    return true;
+  } catch {
+    return false;
+  }
 }

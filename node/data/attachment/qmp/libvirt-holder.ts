@@ -270,6 +270,12 @@ class LibvirtHolder implements VbdHolder {
     return lost.length === 0 && (await this.#tracker(tracker, disks)).isRecording(this.#qmp);
   }
 
+  async isUnwritten(tracker: string): Promise<boolean> {
+    const graph = await this.#graph();
+    if (graph.lost.length > 0 || hasOurNodes(graph)) return false;
+    return (await this.#tracker(tracker, graph.disks)).isEmpty(graph.nodes);
+  }
+
   async written(tracker: string): Promise<readonly BlockBitmap[]> {
     const bitmaps = await this.#tracker(tracker);
     const written = await withoutBackups(this.#qmp, this.#backupTargets(), () => bitmaps.look(this.#qmp));

@@ -208,6 +208,11 @@ export class QmpHolder implements VbdHolder {
     return (await this.#lackingStorage()).length === 0 && this.#tracker(tracker).isRecording(this.#qmp);
   }
 
+  async isUnwritten(tracker: string): Promise<boolean> {
+    if ((await this.usesExports()) || (await this.#lackingStorage()).length > 0) return false;
+    return this.#tracker(tracker).isEmpty(await this.#qmp.execute("query-named-block-nodes", { flat: true }));
+  }
+
   async written(tracker: string): Promise<readonly BlockBitmap[]> {
     return withinVbds(await this.#tracker(tracker).look(this.#qmp), this.#options.vbds);
   }

@@ -4,6 +4,7 @@ import { findOpenElsewhere, lastNodeOf, nodeOfPath } from "../../../../storage/f
 import type { Metadata } from "../../../../storage/metadata/metadata.ts";
 import type { DomainRecord, VbdRecord } from "../../../../storage/metadata/records.ts";
 import { NodeError } from "../../../errors/errors.ts";
+import { hasNoWriter } from "../../../system/file-writers.ts";
 import { hostsUseOf } from "./device-use.ts";
 
 /**
@@ -15,7 +16,7 @@ export async function refuseOpenElsewhere(
   path: string,
   { vbd = path, isNew = false }: { vbd?: string; isNew?: boolean } = {},
 ): Promise<void> {
-  const [opener] = await findOpenElsewhere(path);
+  const [opener] = (await hasNoWriter(path)) ? [] : await findOpenElsewhere(path);
   const holder =
     opener === undefined
       ? hostsUseOf(path, { isNew })

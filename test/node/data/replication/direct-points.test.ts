@@ -39,6 +39,46 @@ it.each([
   },
 );
 
+it("a point of an unchanged guest needs no NBD mode, and misses no write that comes meanwhile", async () => {
+  const hosts = await startDirectHosts();
+  const { alpha, beta, id, guest, attachment, write } = hosts;
+  const { replication } = alpha.parts;
+  const point = async (): Promise<number> => {
+    const before = guest.windows;
+    await replication.copyAhead(id, { host: beta.id, name: "beta" });
+    await expectEqual(hosts);
+    return guest.windows - before;
+  };
+  const newest = (): number => replication.look(id)[0]!.point!.number;
+  write(0, 4);
+  await alpha.protect(id, beta);
+  const first = newest();
+  expect([await point(), await point(), newest()]).toEqual([0, 0, first + 2]);
+  write(1);
+  expect([await point(), await point()]).toEqual([1, 0]);
+
+  // The write comes after the point's first harvest. The second time, another reader's harvest takes its mark.
+  const open = attachment.openPassReader!.bind(attachment);
+  for (const isHarvested of [false, true]) {
+    attachment.openPassReader = async () => {
+      const reader = (await open())!;
+      const isUnwritten = reader.isUnwritten.bind(reader);
+      reader.isUnwritten = async () => {
+        write(isHarvested ? 6 : 7);
+        if (isHarvested) await attachment.harvest();
+        return isUnwritten();
+      };
+      return reader;
+    };
+    expect(await point()).toBe(1);
+  }
+
+  attachment.openPassReader = open;
+  guest.loseTrackers();
+  write(9);
+  expect(await point()).toBeGreaterThan(0);
+});
+
 it("sends the rest from the snapshot if the spool cannot be written", async () => {
   const hosts = await startDirectHosts();
   const { alpha, beta, id } = hosts;

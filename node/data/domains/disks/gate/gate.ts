@@ -38,6 +38,7 @@ import {
   compareWithNote,
   compareWithSums,
   type History,
+  isAsNoted,
   NO_WRITES,
   noteOf,
   stampOf,
@@ -478,6 +479,7 @@ export class Gate {
       const { domain } = used;
       try {
         const before = this.#notes.of(domain).files[path];
+        if (before?.kind === "seen" && (await isAsNoted(path, before))) return;
         await this.#store(domain, path, await noteOf(path, before?.kind === "seen" ? before.samples : []));
       } catch (error) {
         this.#warnUnnoted({ domain, path }, error);

@@ -60,14 +60,18 @@ export async function stampOf(path: string): Promise<string> {
   return `${isDevice ? currentBootId() : "file"} ${await lastChangeOf(path)}`;
 }
 
+/** True if it is the noted file, and unchanged. Only a file's time proves that: a device's data may change below it. */
+export async function isAsNoted(path: string, note: SeenNote): Promise<boolean> {
+  return lastingIdOf(path) === note.id && (await stat(path)).isFile() && (await stampOf(path)) === note.stamp;
+}
+
 /** Throws if the file or device cannot be read. */
 export async function compareWithNote(path: string, note: SeenNote, history: History): Promise<Verdict> {
+  if (await isAsNoted(path, note)) return {};
   const { writes, source } = history;
   const presentId = lastingIdOf(path);
   const isSameId = presentId === note.id;
   const isFile = (await stat(path)).isFile();
-  // Only a file's time proves that nothing was written. A device's data may change below it.
-  if (isSameId && isFile && (await stampOf(path)) === note.stamp) return {};
   const id = !isSameId ? "other" : note.id === undefined ? "none" : "same";
   const excused = (verdict: Verdict): Verdict =>
     writes === "unknown" && (id === "same" || (id === "none" && verdict.isAlike))

@@ -178,6 +178,13 @@ describe.skipIf(!hasQemu)("a guest on libvirt's block nodes", () => {
     expect((await writtenBlocks())[0]).toHaveLength(blockCountOf(VBD_BYTES));
   });
 
+  test("is asked only questions while it writes nothing", async () => {
+    await attachment.harvest();
+    const died = stage.dieAfter(1, { countsQueries: false }).then(() => "a command was sent");
+    expect(await Promise.race([died, attachment.harvest()])).toBeUndefined();
+    void stage.dieAfter(Infinity);
+  });
+
   test("gets its nodes back wherever the daemon is killed in a point", async () => {
     const before = await nodesAndJobs();
     for (let commands = 1; ; commands++) {
