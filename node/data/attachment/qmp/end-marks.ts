@@ -9,7 +9,7 @@
 import { BLOCK_SIZE_BYTES, blockCountOf } from "../../../../protocol/units.ts";
 import { NbdClient } from "../../../../storage/nbd/client.ts";
 import { allDone } from "../../../../storage/turns.ts";
-import type { BlockNodeInfo } from "../../../hypervisors/qmp/commands.ts";
+import type { BlockNodeInfo, TransactionAction } from "../../../hypervisors/qmp/commands.ts";
 import type { QmpClient } from "../../../hypervisors/qmp/qmp-client.ts";
 import { mapNode } from "../../../hypervisors/qmp/vbd-nodes.ts";
 import { exportIdOf, type ReadingOptions, withServer } from "./bitmap-reader.ts";
@@ -35,36 +35,37 @@ export async function markEnds(
   nodes: readonly BlockNodeInfo[],
   options: ReadingOptions,
 ): Promise<void> {
-  for (const info of nodes) {
-    const [node, size] = [info["node-name"]!, info.image["virtual-size"]];
-    const name = `${PREFIX}${size}`;
-    if (size === 0 || hasEndMark(info)) continue;
-    for (const mark of marksOf(info))
-      await qmp.execute("block-dirty-bitmap-remove", { node, name: mark.name });
-    // No command sets a bit. So write to an empty node of the same size, and copy its bitmap.
-    const holder = mapNode();
-    await withServer(qmp, { ...options, holders: [holder] }, async (server) => {
-      await allDone([
-        qmp.execute("blockdev-add", { driver: "null-co", "node-name": holder, size }),
-        qmp.execute("block-dirty-bitmap-add", { node: holder, name, granularity }),
-        server.start(),
-      ]);
+  const unmarked = nodes.filter((info) => info.image["virtual-size"] > 0 && !hasEndMark(info));
+  if (unmarked.length === 0) return;
+  for (const info of unmarked) {
+    for (const { name } of marksOf(info))
+      await qmp.execute("block-dirty-bitmap-remove", { node: info["node-name"]!, name });
+  }
+  // No command sets a bit. So write to empty nodes of the same sizes, and copy their bitmaps.
+  const marks = unmarked.map(({ "node-name": node = "", image: { "virtual-size": size } }) => {
+    return { node, size, name: `${PREFIX}${size}`, holder: mapNode() };
+  });
+  await withServer(qmp, { ...options, holders: marks.map(({ holder }) => holder) }, async (server) => {
+    const added = marks.flatMap(({ holder, size, name }) => [
+      qmp.execute("blockdev-add", { driver: "null-co", "node-name": holder, size }),
+      qmp.execute("block-dirty-bitmap-add", { node: holder, name, granularity }),
+    ]);
+    await allDone([...added, server.start()]);
+    for (const { holder } of marks) {
       const exported = { id: exportIdOf(holder), "node-name": holder, name: holder, writable: true };
       await qmp.execute("block-export-add", { type: "nbd", ...exported });
+    }
+    for (const { holder, size } of marks) {
       const client = await NbdClient.connect({ unixPath: server.path }, { exportName: holder });
       const last = (blockCountOf(size) - 1) * BLOCK_SIZE_BYTES;
       await client.write(last, new Uint8Array(size - last)).finally(() => client.disconnect());
-      await qmp.execute("transaction", {
-        actions: [
-          { type: "block-dirty-bitmap-add", data: { node, name, granularity, disabled: true } },
-          {
-            type: "block-dirty-bitmap-merge",
-            data: { node, target: name, bitmaps: [{ node: holder, name }] },
-          },
-        ],
-      });
-    });
-  }
+    }
+    const actions = marks.flatMap(({ node, name, holder }): TransactionAction[] => [
+      { type: "block-dirty-bitmap-add", data: { node, name, granularity, disabled: true } },
+      { type: "block-dirty-bitmap-merge", data: { node, target: name, bitmaps: [{ node: holder, name }] } },
+    ]);
+    await qmp.execute("transaction", { actions });
+  });
 }
 
 function marksOf(info: BlockNodeInfo): { name: string; count: number }[] {

@@ -45,7 +45,7 @@ it("a point of an unchanged guest needs no NBD mode, and misses no write that co
   const { replication } = alpha.parts;
   const point = async (): Promise<number> => {
     const before = guest.windows;
-    await replication.copyAhead(id, { host: beta.id, name: "beta" });
+    await alpha.point(id);
     await expectEqual(hosts);
     return guest.windows - before;
   };
