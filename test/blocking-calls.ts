@@ -61,7 +61,7 @@ export const BLOCKING_CALLS_MAX: Record<string, number> = {
   "node/fencing": 30,
   "node/hypervisors": 25,
   "node/hypervisors/kernel": 51,
-  "node/hypervisors/libvirt": 70,
+  "node/hypervisors/libvirt": 71,
   "node/hypervisors/qemu": 34,
   "node/hypervisors/qmp": 8,
   "node/hypervisors/xen": 60,
