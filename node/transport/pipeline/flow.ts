@@ -1,7 +1,5 @@
 /** The frames of one channel in a pipeline, with the windows that keep either end from sending more than the other reads. */
 
-import { untilAborted } from "../../../storage/turns.ts";
-
 /** What an end may send before it gets credit. Both ends assume this, so it is part of the protocol. */
 export const WINDOW_BYTES = 8 << 20;
 /** The reader gives credit when it has taken this much. */
@@ -24,34 +22,37 @@ export class Flow {
   onFrame: () => void = () => {};
   readonly #deps: FlowDeps;
   readonly #frames: Uint8Array[] = [];
-  readonly #ended = new AbortController();
+  #end: Error | undefined;
   /** How much more each end may send. A frame may begin while that is positive. */
   readonly #credit = { own: WINDOW_BYTES, peer: WINDOW_BYTES };
   #takenBytes = 0;
   #hasGivenCredit = false;
-  #onCredit: () => void = () => {};
+  /** The send that is under way. */
+  #sending: { proceed(): void; reject(error: Error): void } | undefined;
 
   constructor(deps: FlowDeps) {
     this.#deps = deps;
   }
 
   /** One call may be under way. */
-  async send(parts: readonly Uint8Array[], sizeBytes: number): Promise<void> {
-    const { signal } = this.#ended;
-    while (this.#credit.own <= 0)
-      await untilAborted(new Promise<void>((resolve) => (this.#onCredit = resolve)), signal);
-    signal.throwIfAborted();
-    this.#credit.own -= costOf(sizeBytes);
-    await untilAborted(
-      this.#deps.write(parts, sizeBytes, () => !signal.aborted),
-      signal,
-    );
+  send(parts: readonly Uint8Array[], sizeBytes: number): Promise<void> {
+    if (this.#end !== undefined) return Promise.reject(this.#end);
+    return new Promise((resolve, reject) => {
+      const proceed = (): void => {
+        if (this.#credit.own <= 0) return;
+        this.#credit.own -= costOf(sizeBytes);
+        this.#sending = { proceed: () => {}, reject };
+        this.#deps.write(parts, sizeBytes, () => this.#end === undefined).then(resolve, reject);
+      };
+      this.#sending = { proceed, reject };
+      proceed();
+    });
   }
 
   /** Returns the next frame; undefined if none has arrived. */
   next(): Uint8Array | undefined {
     const frame = this.#frames.shift();
-    if (frame === undefined || this.#ended.signal.aborted) return frame;
+    if (frame === undefined || this.#end !== undefined) return frame;
     this.#takenBytes += costOf(frame.length);
     if (this.#takenBytes < CREDIT_BYTES) return frame;
     const bytes = this.#takenBytes + (!this.#hasGivenCredit && this.#deps.isFar() ? FAR_BYTES : 0);
@@ -64,7 +65,8 @@ export class Flow {
 
   /** Call this when the channel's stream has ended. `next` still returns the frames that have arrived. */
   end(error: Error): void {
-    this.#ended.abort(error);
+    this.#end ??= error;
+    this.#sending?.reject(this.#end);
     this.#deps.onEnd();
   }
 
@@ -82,7 +84,7 @@ export class Flow {
 
   credited(bytes: number): void {
     this.#credit.own += bytes;
-    this.#onCredit();
+    this.#sending?.proceed();
   }
 }
 

@@ -134,25 +134,24 @@ export class Pipeline {
   /** Returns when the connection ends. Throws if the peer breaks the protocol. */
   async #readAll(listener: PipelineListener): Promise<void> {
     const header = Buffer.alloc(HEADER_BYTES);
-    const isFilled = (room: Uint8Array): Promise<boolean> =>
-      this.tls.read(room).then(
-        () => true,
-        () => false,
-      );
-    for (let count = 1; await isFilled(header); count++) {
-      const [kind, stream, length] = [header[0], header.readUInt32BE(1), header.readUInt32BE(5)];
+    for (let count = 1; ; count++) {
       if (count % READS_IN_A_ROW === 0) await setImmediate();
+      try {
+        await this.tls.read(header);
+      } catch {
+        return;
+      }
+      const [kind, stream, length] = [header[0], header.readUInt32BE(1), header.readUInt32BE(5)];
       if (kind === KIND.credit) {
         this.#flows.get(stream)?.credited(length);
         continue;
       }
-      if (kind !== KIND.muxer && kind !== KIND.frame)
-        throw new Error("the other host sent a header of an unknown kind");
-      if (length > BODY_BYTES_MAX) throw new Error(`the other host announced a frame of ${length} bytes`);
-      const { buffer, byteOffset } = takeBuffer(length);
-      // A plain Uint8Array, whose `slice` copies.
-      const body = new Uint8Array(buffer, byteOffset, length);
-      if (length > 0 && !(await isFilled(body))) return;
+      const body = roomFor(kind, length);
+      try {
+        if (length > 0) await this.tls.read(body);
+      } catch {
+        return;
+      }
       if (kind === KIND.muxer) listener.muxerData(body);
       else if (!this.#endedStreams.has(stream)) this.#deliver(stream, body);
     }
@@ -167,6 +166,16 @@ export class Pipeline {
     }
     this.#flowOf(stream).arrived(frame);
   }
+}
+
+/** Returns memory for the body that a header announces. Throws if the header is not valid. */
+function roomFor(kind: number | undefined, length: number): Uint8Array {
+  if (kind !== KIND.muxer && kind !== KIND.frame)
+    throw new Error("the other host sent a header of an unknown kind");
+  if (length > BODY_BYTES_MAX) throw new Error(`the other host announced a frame of ${length} bytes`);
+  const { buffer, byteOffset } = takeBuffer(length);
+  // A plain Uint8Array, whose `slice` copies.
+  return new Uint8Array(buffer, byteOffset, length);
 }
 
 export function encodeHeader({ kind, stream, length }: Header): Buffer {

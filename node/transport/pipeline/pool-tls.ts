@@ -6,10 +6,10 @@
 
 import { close } from "node:fs";
 import type { Socket } from "node:net";
+import type { Completion } from "../../../storage/blocks/block-store.ts";
 import { BULK_BYTES_MIN } from "../../../storage/blocks/bulk-buffers.ts";
-import { Turns } from "../../../storage/turns.ts";
 import { descriptorCalls, descriptorOf } from "../../system/descriptors.ts";
-import { onPool } from "../../system/libc.ts";
+import { type NativeCall, onPool } from "../../system/libc.ts";
 import { type Readiness, ReadinessWatch } from "../../system/readiness.ts";
 import { setWakingBytes, unreadBytes } from "../socket-options.ts";
 import { openssl } from "./openssl.ts";
@@ -25,6 +25,10 @@ const RECORD_BYTES = 17 << 10;
 const WAKING_BYTES_MAX = 512 << 10;
 /** A sixth of what one key of AES-GCM may encrypt. */
 const KEY_BYTES_MAX = 2 ** 36;
+/** All connections together use at most this many threads, so that the disks keep theirs. Further calls use none. */
+const THREADS_MAX = 16;
+
+let threads = 0;
 
 export class PoolTls {
   /** For how long writes have waited for the socket, in all. */
@@ -43,7 +47,8 @@ export class PoolTls {
   readonly #decrypting: unknown;
   /** A buffer above `#decrypting`. Its `read` repeats `SSL_read` in C until the room is full. */
   readonly #plain: unknown;
-  readonly #turns = new Turns();
+  /** The call that a thread makes now. No other call may use the session meanwhile. */
+  #onThread: Promise<unknown> | undefined;
   #counts = { sent: 0, received: 0 };
   #keyBytes = 0;
   #wakingBytes = 1;
@@ -103,48 +108,40 @@ export class PoolTls {
     calls.setBios(this.#ssl, this.#bios.reading, this.#bios.writing);
     if (last !== undefined) calls.writeBio(this.#bios.writing, last, last.length);
     await this.flush();
-    await this.#repeat(() => handshake(this.#ssl, this.#key) === 1);
+    await this.#repeat(() => handshake(this.#ssl, this.#key));
     this.#refuseClosed();
     if (calls.hasUsedKey(this.#ssl) !== 1) throw new Error("the peer has not used the pre-shared TLS key");
     control(this.#decrypting, BIO.setTls, 0, this.#ssl);
   }
 
-  /** Fills `room`. Rejects if the connection ends before. One read may be under way. */
-  read(room: Uint8Array): Promise<void> {
-    const { readBio } = this.#calls;
+  /** Fills `room`. Fails if the connection ends before. One read may be under way. */
+  read(room: Uint8Array): Completion {
     let filled = 0;
-    return this.#repeat(async () => {
-      const rest = room.subarray(filled);
-      const values = [this.#plain, rest, rest.length] as const;
-      filled += Math.max(
-        0,
-        rest.length < BULK_BYTES_MIN ? readBio(...values) : await onPool(readBio, ...values),
-      );
-      if (filled < room.length) this.#wakeAt(room.length - filled - RECORD_BYTES);
-      return filled === room.length;
-    });
+    return this.#repeat(
+      () => this.#move(this.#calls.readBio, this.#plain, filled === 0 ? room : room.subarray(filled)),
+      (length) => {
+        filled += Math.max(0, length);
+        if (filled < room.length) this.#wakeAt(room.length - filled - RECORD_BYTES);
+        return filled === room.length;
+      },
+    );
   }
 
   /** Encrypts and sends the bytes. The last of them may stay here until `flush`. One write may be under way. */
-  async write(bytes: Uint8Array): Promise<void> {
-    const { write, updateKey } = this.#calls;
+  write(bytes: Uint8Array): Completion {
     if (this.#keyBytes >= this.keyBytesMax) {
       this.#keyBytes = 0;
-      await this.#repeat(() => updateKey(this.#ssl, 0) === 1);
+      const updated = this.#repeat(() => this.#calls.updateKey(this.#ssl, 0));
+      if (updated !== undefined) return updated.then(() => this.write(bytes));
     }
     this.#keyBytes += bytes.length;
-    const values = [this.#ssl, bytes, bytes.length] as const;
     // OpenSSL remembers how far it has got, and wants the same buffer again.
-    await this.#repeat(
-      async () => (bytes.length < BULK_BYTES_MIN ? write(...values) : await onPool(write, ...values)) > 0,
-    );
+    return this.#repeat(() => this.#move(this.#calls.write, this.#ssl, bytes));
   }
 
-  flush(): Promise<void> {
-    return this.#repeat(
-      () => Number(this.#calls.control(this.#bios.writing, BIO.flush, 0, null)) === 1,
-      "writable",
-    );
+  flush(): Completion {
+    const flush = (): number => Number(this.#calls.control(this.#bios.writing, BIO.flush, 0, null));
+    return this.#repeat(flush, isPositive, "writable");
   }
 
   /** Ends this side, or both. Reads still get what has arrived. */
@@ -158,30 +155,51 @@ export class PoolTls {
     this.#counts = { sent: this.bytesSent, received: this.bytesReceived };
     this.#isClosed = true;
     this.#watch.close();
-    void this.#turns.run(async () => this.#free());
+    void Promise.allSettled([this.#onThread]).then(() => this.#free());
   }
 
-  /** Repeats `attempt` until it returns true, and waits for the socket in between. */
-  async #repeat(attempt: () => boolean | Promise<boolean>, needs?: Readiness): Promise<void> {
-    const { clearFlags, flags, want, clearErrors } = this.#calls;
-    const once = async (): Promise<Readiness | undefined> => {
-      this.#refuseClosed();
-      clearFlags(this.#ends.readable, BIO.shouldRetry);
-      clearFlags(this.#ends.writable, BIO.shouldRetry);
-      if (await attempt()) return undefined;
-      // `SSL_get_error` would not do: it reads a list of the thread that has made the call.
-      const readiness = needs ?? WANT[want(this.#ssl)];
-      if (readiness !== undefined && flags(this.#ends[readiness], BIO.shouldRetry) !== 0) return readiness;
+  #move(call: NativeCall, from: unknown, bytes: Uint8Array): number | Promise<number> {
+    if (bytes.length < BULK_BYTES_MIN || threads >= THREADS_MAX) return call(from, bytes, bytes.length) as number;
+    threads += 1;
+    return onPool(call, from, bytes, bytes.length).finally(() => (threads -= 1));
+  }
+
+  /**
+   * Repeats a call until `isDone` accepts its result, and waits for the socket in between. Makes no promise if the first
+   * call does it without a thread: most calls are such, and promises would cost more than they do.
+   */
+  #repeat(call: () => number | Promise<number>, isDone = isPositive, needs?: Readiness): Completion {
+    const again = (): Completion => this.#repeat(call, isDone, needs);
+    const judge = (result: number): Completion =>
+      isDone(result) ? undefined : this.#untilReady(needs).then(again);
+    if (this.#onThread !== undefined) return this.#onThread.then(again);
+    this.#refuseClosed();
+    this.#calls.clearFlags(this.#ends.readable, BIO.shouldRetry);
+    this.#calls.clearFlags(this.#ends.writable, BIO.shouldRetry);
+    const result = call();
+    if (typeof result === "number") return judge(result);
+    this.#onThread = result;
+    return result.then((count) => {
+      this.#onThread = undefined;
+      return judge(count);
+    });
+  }
+
+  /** Call this right after a call that has not done its work. Waits for the socket, or throws if the session has ended. */
+  #untilReady(needs: Readiness | undefined): Promise<void> {
+    const { flags, want, clearErrors } = this.#calls;
+    this.#refuseClosed();
+    // `SSL_get_error` would not do: it reads a list of the thread that has made the call.
+    const readiness = needs ?? WANT[want(this.#ssl)];
+    if (readiness === undefined || flags(this.#ends[readiness], BIO.shouldRetry) === 0) {
       // Node's own TLS would take these errors for its own.
       clearErrors();
       throw new Error("the connection has ended");
-    };
-    for (let readiness = await this.#turns.run(once); readiness !== undefined; ) {
-      const beganMs = performance.now();
-      await this.#watch.until(readiness);
-      if (readiness === "writable") this.waitedMs += performance.now() - beganMs;
-      readiness = await this.#turns.run(once);
     }
+    const ready = this.#watch.until(readiness);
+    if (readiness === "readable") return ready;
+    const beganMs = performance.now();
+    return ready.then(() => void (this.waitedMs += performance.now() - beganMs));
   }
 
   #wakeAt(bytes: number): void {
@@ -203,4 +221,8 @@ export class PoolTls {
     clearErrors();
     close(this.#fd, () => undefined);
   }
+}
+
+function isPositive(result: number): boolean {
+  return result > 0;
 }

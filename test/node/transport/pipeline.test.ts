@@ -120,7 +120,7 @@ test("links that hang hold no thread, and their ends leave no descriptor", async
 test("bytes count as received before their long frame is complete", async () => {
   const { client, server, ready } = await sessions();
   await ready;
-  server.read(Buffer.alloc(MIB)).catch(() => undefined);
+  server.read(Buffer.alloc(MIB))?.catch(() => undefined);
   for (let piece = 0; piece < 3; piece++) {
     const before = server.bytesReceived;
     await client.write(Buffer.alloc(1000));
@@ -136,8 +136,10 @@ test("a key is replaced before it has encrypted too much, while both ends send",
   const exchange = async (from: PoolTls, to: PoolTls): Promise<void> => {
     const read = async (): Promise<void> => {
       const room = Buffer.alloc(MIB);
-      for (let count = 0; count < 16; count++)
-        expect(await to.read(room).then(() => room.equals(data))).toBe(true);
+      for (let count = 0; count < 16; count++) {
+        await to.read(room);
+        expect(room.equals(data)).toBe(true);
+      }
     };
     const write = async (): Promise<void> => {
       for (let count = 0; count < 16; count++) await from.write(data);
@@ -171,7 +173,7 @@ test("a changed byte on the wire ends the pipeline", async () => {
   const { server, sockets, ready } = await sessions();
   await ready;
   sockets[0].write(Buffer.concat([Buffer.of(23, 3, 3, 0, 40), randomBytes(40)]));
-  await expect(server.read(Buffer.alloc(1))).rejects.toThrow();
+  await expect(async () => server.read(Buffer.alloc(1))).rejects.toThrow();
 });
 
 const frameOf = (stream: number, length: number) => [
