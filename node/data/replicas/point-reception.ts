@@ -85,6 +85,8 @@ export class PointReception {
   readonly #deps: ReceptionDeps & RearrangementDeps;
   readonly #channel: Channel;
   readonly #stored: StoredBatch;
+  /** Writes wait for the last answer, so that a sender which reads none cannot fill this host's memory with them. */
+  #answered = Promise.resolve();
   readonly #begin: Begin;
   readonly #isFromFile: boolean;
   readonly #writer: ReplicaWriter;
@@ -110,7 +112,9 @@ export class PointReception {
     this.#deps = deps;
     this.#channel = channel;
     // Ignore an error: the reader of the channel notices its loss.
-    this.#stored = new StoredBatch(channel, (answer) => void say(channel, answer).catch(() => undefined));
+    this.#stored = new StoredBatch(channel, (answer) => {
+      this.#answered = say(channel, answer).catch(() => undefined);
+    });
     this.#begin = begin;
     this.#writer = new ReplicaWriter(deps, {
       session: begin.migration,
@@ -247,7 +251,10 @@ export class PointReception {
       case "blocks":
       case "hole": {
         const { ticket, vbd } = message;
-        const stored = async (): Promise<void> => this.#stored.stored(ticket);
+        const stored = (): Promise<void> => {
+          this.#stored.stored(ticket);
+          return this.#answered;
+        };
         if (message.type === "blocks") this.#stored.arrived(message);
         if (message.type === "blocks") return this.#writer.write(vbd, message, stored);
         return this.#writer.punch(vbd, message.run, stored);

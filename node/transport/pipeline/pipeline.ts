@@ -50,6 +50,7 @@ export class Pipeline {
   readonly #flows = new Map<number, Flow>();
   /** The bytes that have arrived for each stream that has no channel yet. */
   readonly #early = new Map<number, number>();
+  #earlyBytes = 0;
   readonly #endedStreams = new Set<number>();
   readonly #writes = new Turns();
   #waitingWrites = 0;
@@ -71,6 +72,7 @@ export class Pipeline {
 
   /** Returns the frames of a muxer's stream. Call this once for each channel, and `Flow.end` when its stream ends. */
   claim(stream: number): Flow {
+    this.#earlyBytes -= this.#early.get(stream) ?? 0;
     this.#early.delete(stream);
     return this.#flowOf(stream);
   }
@@ -161,7 +163,8 @@ export class Pipeline {
     const early = this.#early;
     if (early.has(stream) || !this.#flows.has(stream)) {
       early.set(stream, (early.get(stream) ?? 0) + costOf(frame.length));
-      if (early.size > EARLY.streams || [...early.values()].reduce((sum, bytes) => sum + bytes) > EARLY.bytes)
+      this.#earlyBytes += costOf(frame.length);
+      if (early.size > EARLY.streams || this.#earlyBytes > EARLY.bytes)
         throw new Error("the other host has sent too much on channels that are not open");
     }
     this.#flowOf(stream).arrived(frame);

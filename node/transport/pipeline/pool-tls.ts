@@ -159,7 +159,8 @@ export class PoolTls {
   }
 
   #move(call: NativeCall, from: unknown, bytes: Uint8Array): number | Promise<number> {
-    if (bytes.length < BULK_BYTES_MIN || threads >= THREADS_MAX) return call(from, bytes, bytes.length) as number;
+    if (bytes.length < BULK_BYTES_MIN || threads >= THREADS_MAX)
+      return call(from, bytes, bytes.length) as number;
     threads += 1;
     return onPool(call, from, bytes, bytes.length).finally(() => (threads -= 1));
   }

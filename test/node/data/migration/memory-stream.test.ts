@@ -1,4 +1,4 @@
-import { describe, expect, it, vi } from "vitest";
+import { describe, expect, it, onTestFinished, vi } from "vitest";
 import { IncomingStream } from "../../../../node/data/migration/destination/incoming-stream.ts";
 import { MemoryRelay } from "../../../../node/data/migration/source/memory-relay.ts";
 import { codec } from "../../../../node/data/transfer/codec.ts";
@@ -134,6 +134,27 @@ describe("when a guest's memory is sent", () => {
     await whenLong(bytes.length);
     relay.stop();
     expect(Buffer.concat(taken).equals(bytes)).toBe(true);
+  });
+
+  it("a long pass gets few reports, and after a pause one for each chunk", async () => {
+    vi.useFakeTimers({ toFake: ["setTimeout", "clearTimeout"] });
+    onTestFinished(() => void vi.useRealTimers());
+    const reports: number[] = [];
+    const { memory } = incoming();
+    const stream = new IncomingStream(
+      { attempt: 1, memory },
+      { onTaken: (offset) => reports.push(offset >> 20) },
+    );
+    async function* chunks(): AsyncGenerator<Uint8Array> {
+      for (let mib = 0; mib < 28; mib++) {
+        if (mib === 26) vi.runOnlyPendingTimers();
+        yield Buffer.concat(
+          codec.encode({ type: "memory", offset: mib << 20, data: new Uint8Array(1 << 20) })[0]!,
+        );
+      }
+    }
+    await stream.read(chunks());
+    expect(reports.slice(14)).toEqual([15, 16, 20, 24, 26, 27, 28]);
   });
 
   it("the destination reads one channel at a time: the latest", async () => {
