@@ -57,7 +57,6 @@ export const LONG_TESTS = [
   "test/node/control/membership/host-membership.test.ts",
   "test/node/control/peers/redial.test.ts",
   "test/node/control/reach/meetings.test.ts",
-  "test/node/data/transfer/packing/link-probe.test.ts",
   "test/node/test-guest/guest-machine.test.ts",
   "test/node/transport/libp2p-{admission,traps}.test.ts",
   "test/storage/nbd/server-limits.test.ts",
