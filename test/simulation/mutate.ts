@@ -19,6 +19,7 @@ const COPIED = [
   "node/data/migration/source/last-writes.ts",
   "node/data/migration/source/carried-blocks.ts",
   "node/data/transfer/block-runs.ts",
+  "node/system/overridden.ts",
   "test/simulation",
   "package.json",
 ];
