@@ -66,7 +66,9 @@ export function reconciling(
       // The link was lost after this answer had been requested. The source then stopped tracking writes, so the
       // compared blocks may have changed unnoticed. Ignore the answer.
       if (event.attempt !== attempt) return [state, []];
-      state.descents.get(event.vbd)?.compared(event.level, event.start, event.differing);
+      const descent = state.descents.get(event.vbd);
+      descent?.compared(event.level, event.start, event.differing);
+      for (const { start, count } of event.lacked ?? []) descent?.differing.addRange(start, count);
       return reconciled(state, ask(state.descents), context);
     }
     case "received": {

@@ -84,7 +84,10 @@ export type SourceEvent =
    * Answers `scan-allocated` with the blocks that contain data; undefined if the store cannot tell holes from data.
    */
   | { type: "allocated"; attempt: number; vbd: VbdIndex; blocks: BlockBitmap | undefined }
-  /** Answers `compare-digests` with the indexes of regions or blocks that differ. */
+  /**
+   * Answers `compare-digests` with the indexes of regions or blocks that differ. `lacked`: blocks of regions that are
+   * empty at the destination, and need no further comparison.
+   */
   | {
       type: "compared";
       attempt: number;
@@ -93,6 +96,7 @@ export type SourceEvent =
       start: number;
       count: number;
       differing: readonly number[];
+      lacked?: readonly BlockRun[];
     }
   /**
    * Answers `collect-dirty` or `switch-disks` with the blocks that the guest has written since the last such answer.

@@ -25,6 +25,11 @@ export type DigestRange = { level: HashLevel; start: number; count: number };
 export type DigestOptions = {
   onRead?: ((bytes: number) => void) | undefined;
   signal?: AbortSignal | undefined;
+  /**
+   * For the level `sparse-region`, if these are the other host's `digests`. Where that host has only zeroes, a region that
+   * begins and ends with data is not read: `found` gets its blocks, and its digest is the other host's.
+   */
+  lacking?: { digests: Uint8Array; found(run: BlockRun): void } | undefined;
 };
 
 /** The runs of a region that may have data, counted from the region's first block. */
@@ -59,6 +64,18 @@ export async function digestsOf(
     buffer ??= Buffer.allocUnsafeSlow(REGION_BYTES);
     const offset = region * REGION_BYTES;
     const bytes = buffer.subarray(0, Math.min(REGION_BYTES, store.sizeBytes - offset));
+    const { lacking } = options;
+    const at = (region - start) * DIGEST_SIZE_BYTES;
+    const isEmptyThere =
+      lacking &&
+      digests
+        .subarray(at, at + DIGEST_SIZE_BYTES)
+        .equals(lacking.digests.subarray(at, at + DIGEST_SIZE_BYTES));
+    if (isEmptyThere && (await hasDataAtEnds(store, { region, runs }, bytes))) {
+      for (const run of runs) lacking.found({ ...run, start: region * HASH_REGION_BLOCKS + run.start });
+      await setImmediate();
+      continue;
+    }
     if (level === "region") bytes.fill(0);
     for (const run of runs) {
       const part = partOf(bytes, run);
@@ -70,6 +87,21 @@ export async function digestsOf(
     await setImmediate();
   }
   return new Uint8Array(digests);
+}
+
+/** Reads the first and the last block of the runs into `bytes`. A store without holes has many runs of zeroes. */
+async function hasDataAtEnds(
+  store: BlockStore,
+  { region, runs }: RegionData,
+  bytes: Buffer,
+): Promise<boolean> {
+  const last = runs.at(-1)!;
+  for (const start of [runs[0]!.start, last.start + last.count - 1]) {
+    const block = partOf(bytes, { start, count: 1 });
+    await store.read(region * REGION_BYTES + start * BLOCK_SIZE_BYTES, block, "bulk");
+    if (isZero(block)) return false;
+  }
+  return true;
 }
 
 /** Yields each region that may have data within `blocks`. */

@@ -45,6 +45,11 @@ export class SoundBlocksGuard implements ComparisonGuard {
     return differing.filter((block) => !unsent.has(block));
   }
 
+  hasDoubts(vbd: VbdIndex): boolean {
+    const { id, vbds } = this.#comparison.domain;
+    return this.#deps.doubts.ofDisk(id, vbds[vbd]!.name).size > 0;
+  }
+
   undecided(): { vbd: VbdIndex; runs: BlockRun[] }[] {
     const { id, vbds } = this.#comparison.domain;
     const doubts = this.#deps.doubts.of(id).filter(({ kind, isKept }) => isKept && kind !== "live-damaged");

@@ -145,9 +145,12 @@ export async function compareDigests(
     start,
     count,
   };
-  const all = differingDigests(await digestsOf(store, range, { onRead, signal }), digests, start);
+  const lacked: BlockRun[] = [];
+  const maySkip = level === "region" && guard?.hasDoubts?.(vbd) !== true;
+  const lacking = maySkip ? { digests, found: (run: BlockRun) => void lacked.push(run) } : undefined;
+  const all = differingDigests(await digestsOf(store, range, { onRead, signal, lacking }), digests, start);
   const differing = (await guard?.toSend(store, { vbd, level, start, digests, differing: all })) ?? all;
-  return { type: "compared", attempt, vbd, level, start, count, differing };
+  return { type: "compared", attempt, vbd, level, start, count, differing, lacked };
 }
 
 /**
@@ -192,6 +195,8 @@ export type ComparisonGuard = {
    * onto that side, which only the operator may choose.
    */
   undecided(): { vbd: VbdIndex; runs: BlockRun[] }[];
+  /** True if `toSend` has to see each differing block of the disk. */
+  hasDoubts?(vbd: VbdIndex): boolean;
   close(): Promise<void>;
 };
 

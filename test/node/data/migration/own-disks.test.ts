@@ -1,7 +1,7 @@
 /** The guest uses its own disks during pre-copy, and each of its writes arrives (PROTOCOL.md §4.3). */
 
 import { readFileSync } from "node:fs";
-import { describe, expect, it } from "vitest";
+import { describe, expect, it, vi } from "vitest";
 import type { HopReport, MigrateOptions } from "../../../../node/contract/api.ts";
 import { leftOverOf } from "../../../../node/data/domains/copies/left-over.ts";
 import type { FaultPoint } from "../../../../node/errors/fault-points.ts";
@@ -90,6 +90,16 @@ describe.each(["qemu", "kernel"] as const)("with the tracker of %s", (tracker) =
     expect(hosts.guest.windows).toBe(1);
     await expectSame(hosts, hosts.gamma);
   });
+});
+
+it("a way back reads no checksums, because it sends only written blocks", async () => {
+  const hosts = await filled({ hasArrived: true });
+  const { alpha, gamma, id } = hosts;
+  const reads = vi.spyOn(alpha.parts.domains.vbds.sums, "read");
+  const counts: number[] = [];
+  at(alpha, "source-frozen", () => void counts.push(reads.mock.calls.length));
+  await alpha.migrate(id, gamma);
+  expect(counts).toEqual([0]);
 });
 
 it("a write during the first harvest is sent on the way back", async () => {
@@ -234,6 +244,23 @@ describe("the blocks that have arrived are not sent again", () => {
     hosts.write(0);
     await hosts.startAlpha();
     expectRest(await alpha.migrate(id, beta));
+    await expectSame(hosts, beta);
+  });
+
+  it("and the others are not compared", async () => {
+    const hosts = await startDirectHosts({ vbds: [{ name: "root", sizeBytes: 32 << 20 }] });
+    const { alpha, beta, id, guest } = hosts;
+    hosts.write(0, 6000);
+    // These regions have no holes, but hardly any data.
+    guest.write(0, 24 << 20, Buffer.alloc(8 << 20).fill(1, 0, 10));
+    guest.drain();
+    const { report } = await begin(hosts, beta);
+    await alpha.service.migrations.cancel(id);
+    await expect(report).rejects.toMatchObject({ code: "MIGRATION_CANCELLED" });
+    const { comparedBytes, blocksChanged } = await alpha.migrate(id, beta);
+    // The first region and the last but one are read twice, and the last one once.
+    expect(comparedBytes).toBe(20 << 20);
+    expect(blocksChanged).toBeLessThan(6000);
     await expectSame(hosts, beta);
   });
 
