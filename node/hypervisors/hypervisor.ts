@@ -442,6 +442,8 @@ export interface GuestControl {
 export interface LiveMigration {
   /** True if `migrateOut` accepts a VM that its operator has paused. */
   readonly movesPaused: boolean;
+  /** True if `migrateIn` starts a process that needs neither the disks nor the guest's memory until the stream begins. */
+  readonly receivesEarly?: boolean;
   /**
    * For a VM that is `suspended`: true if its operator has paused it, and false if a migration has stopped it. May be
    * false if both have.

@@ -316,6 +316,8 @@ export type DomainSide = {
 
 /** Migrates this host's VMs, and tells other hosts whether their VMs could run here. */
 export type MigrationSide = {
+  /** Begins to connect to the destination of a migration that is about to be asked for. Does not wait for that. */
+  dialAhead(host: string): Promise<void>;
   migrate(
     query: string,
     to: { host: string; name: string },

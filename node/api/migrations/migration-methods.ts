@@ -1,5 +1,6 @@
 /** The control API's methods for moving a VM to another host. */
 
+import { allDone } from "../../../storage/turns.ts";
 import type { Api, ApiCall, ApiHandlers, HopReport } from "../../contract/api.ts";
 import { callerName } from "../../contract/caller-name.ts";
 import { NodeError } from "../../errors/errors.ts";
@@ -64,8 +65,13 @@ async function migrate(
       (asker) => learnMoves(deps, asker),
       () => undefined,
     );
-    await deps.recovery.knowCustody(id);
-    await refuseUnfit(deps, id, { ...host, forceCpu });
+    // Ignore the error: the migration dials again.
+    if (host.host !== deps.self)
+      deps
+        .data()
+        .migrations.dialAhead(host.host)
+        .catch(() => undefined);
+    await allDone([deps.recovery.knowCustody(id), refuseUnfit(deps, id, { ...host, forceCpu })]);
     await refuseLeaseless(deps, id, host);
     const to = { host: host.host, name: host.hostName };
     const report = await deps.data().migrations.migrate(id, to, { ...options, first });

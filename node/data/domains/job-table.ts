@@ -21,6 +21,8 @@ export type Row<Kind = JobKind> = {
   isPerHost?: true;
   /** The job begins without `awaitDisks`: it must work while a disk hangs, or it calls that itself. */
   beginsAtOnce?: true;
+  /** The job cancels a migration whose guest is still on its own disks, instead of being refused. */
+  cancelsPrecopy?: true;
   /** The error with which this job is refused; by default USAGE. */
   error?(facts: { reason: string; domain: string; host: string }): NodeError;
 };
@@ -86,9 +88,9 @@ const ROWS = {
   upkeep: { says: "another command is in progress", refusedBy: ["migration"], locks: true },
   /** Gives the disks to a new guest, a restored state or a migration. */
   switch: { ...COMMAND, refusedBy: ["migration"], locks: true },
-  shutdown: { ...COMMAND, refusedBy: ["migration"], locks: true },
+  shutdown: { ...COMMAND, refusedBy: ["migration"], locks: true, cancelsPrecopy: true },
   /** Kills the guest, even while another job holds the VM's lock. */
-  destroy: { ...COMMAND, refusedBy: ["migration"], beginsAtOnce: true },
+  destroy: { ...COMMAND, refusedBy: ["migration"], beginsAtOnce: true, cancelsPrecopy: true },
   /** `resize`, `set` and `release`. */
   change: { ...COMMAND, refusedBy: ["migration", "shutdown"], locks: true },
   purge: { ...COMMAND, takes: ["disks", "replica"], refusedBy: ["migration", "shutdown"], locks: true },

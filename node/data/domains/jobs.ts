@@ -32,6 +32,8 @@ export class Jobs {
   migrationOf: (domain: string) => string | undefined = () => undefined;
   /** Returns the destination of the VM's migration, as long as that leaves the guest on its own disks. */
   sharingMigrationTo: (domain: string) => string | undefined = () => undefined;
+  /** Resolves when the VM's migration has ended, and the VM stays here. */
+  cancelMigration: (domain: string, reason: string) => Promise<unknown> = async () => undefined;
   /** Forgets the VM's ended migrations whose other host is no member any more. Returns a member that one waits for. */
   forgetEnded: (domain: string) => Promise<string | undefined> = async () => undefined;
   /** Ends all readers of the VM's recovery points. `KeptPoints` tracks them itself, under the `points` lock. */
@@ -72,6 +74,8 @@ export class Jobs {
     const [ending, earlier] = [this.#met(vm, kind, "ends it"), this.#met(vm, kind, "waits")];
     const job = this.#add(vm, kind);
     try {
+      if (JOBS[kind].cancelsPrecopy && this.isMoving(vm.id))
+        await this.cancelMigration(vm.id, "the VM is being stopped");
       await Promise.all(ending.map((other) => other.end(JOBS[kind].says)));
       if (answerOf(kind, "pin") === "ends it") await this.endPins(vm.id, JOBS[kind].says);
       for (const { finished } of earlier) await untilAborted(finished, job.signal);
@@ -95,13 +99,14 @@ export class Jobs {
   /** Returns the kind of a running job that would refuse this one now. */
   obstacle(vm: Subject, kind: JobKind): JobKind | undefined {
     const isRefused = answerOf(kind, "migration") === "is refused" && this.isMoving(vm.id);
-    if (isRefused && !this.#runsBesideMigration(vm, kind)) return "migration";
+    if (isRefused && !this.#isLetInByMigration(vm, kind)) return "migration";
     return this.#met(vm, kind, "is refused")[0]?.kind;
   }
 
-  #runsBesideMigration({ id, host }: Subject, kind: JobKind): boolean {
+  #isLetInByMigration({ id, host }: Subject, kind: JobKind): boolean {
     const destination = this.sharingMigrationTo(id);
-    return destination !== undefined && destination !== host && JOBS[kind].uses?.includes("disks") === true;
+    const { uses = [], cancelsPrecopy = false } = JOBS[kind];
+    return destination !== undefined && destination !== host && (uses.includes("disks") || cancelsPrecopy);
   }
 
   /** Ends the jobs that have run beside the VM's migration. */

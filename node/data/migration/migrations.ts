@@ -18,6 +18,7 @@ import { dataBytesOf } from "../../hypervisors/kernel/data-bytes.ts";
 import type { CopiesDeps } from "../domains/copies/copies.ts";
 import { awaitDisks, hangingDiskOf } from "../domains/disks/answering-disks.ts";
 import { readGenerationLog } from "../domains/disks/stored-log.ts";
+import { EarlyDials } from "../early-dials.ts";
 import { pauseSettingsIn } from "./busy-options.ts";
 import type { IncomingDomainDeps } from "./destination/incoming-domain.ts";
 import { type IncomingDeps, IncomingMigrations } from "./destination/incoming-migrations.ts";
@@ -48,6 +49,7 @@ export type MigrationsDeps = CopiesDeps &
 type SentFirst = { hook: PreMigrate; layers: LayersFirst | undefined };
 
 export class Migrations {
+  readonly dials: EarlyDials;
   readonly #deps: MigrationsDeps;
   readonly #queue: MigrationQueue;
   readonly #turns: SharedTurns;
@@ -77,7 +79,9 @@ export class Migrations {
       const outgoing = this.outgoing(domain);
       return outgoing?.sharesDisks ? outgoing.context.destination : undefined;
     };
+    deps.domains.jobs.cancelMigration = (...cancel) => this.cancel(...cancel);
     deps.domains.jobs.forgetEnded = (domain) => this.#forgetEnded(domain);
+    this.dials = new EarlyDials(deps);
     this.#restarting = new Restarting(deps);
     this.#incoming = new IncomingMigrations({
       ...deps,
@@ -98,6 +102,7 @@ export class Migrations {
     });
     this.#turns = {
       memory: new Turn(),
+      dials: this.dials,
       untilNoneIsLoaded: () => this.#incoming.untilNoneIsLoaded(),
       changed: () => this.#queue.look(),
     };

@@ -32,6 +32,10 @@ export class MigrationService implements MigrationSide {
     this.#deps = deps;
   }
 
+  async dialAhead(host: string): Promise<void> {
+    this.#deps.migrations.dials.begin(host);
+  }
+
   async migrate(
     query: string,
     to: { host: string; name: string },

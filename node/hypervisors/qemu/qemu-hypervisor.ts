@@ -80,6 +80,7 @@ const LAST_EVENTS = ["SHUTDOWN", "GUEST_PANICKED"];
 export class QemuHypervisor implements Hypervisor, Adoption, Compatibility {
   readonly kind = "qemu";
   readonly movesPaused = true;
+  readonly receivesEarly = true;
   readonly tellsEnds = false;
   readonly compatibility: Compatibility = this;
   readonly adoption: Adoption = this;

@@ -51,6 +51,7 @@ async function partsOf({
   };
   const data = {
     migrations: {
+      dialAhead: async () => undefined,
       needs: async () => needs,
       migrate: async () => {
         migrated += 1;

@@ -20,6 +20,7 @@ const PAGE = Buffer.alloc(4096, "memory");
 export class StillHypervisor implements Hypervisor {
   readonly kind = "wasm";
   readonly movesPaused = true;
+  receivesEarly = false;
   readonly tellsEnds = true;
   readonly compatibility = undefined;
   readonly adoption = undefined;
@@ -106,6 +107,7 @@ export class StillHypervisor implements Hypervisor {
       },
       loaded: () => whole.promise,
       discard: () => this.destroy(id),
+      isLost: () => !this.guests.has(id),
     };
   }
 

@@ -240,7 +240,12 @@ export class DestinationDriver {
     const { migration } = this;
     this.#session?.end(new Error(reason));
     this.#machine.post({ type: "received", message: { type: "abort", migration, reason } });
-    await this.#machine.idle();
+    await this.idle();
+  }
+
+  /** Resolves when the effects of the present state have been performed. */
+  idle(): Promise<void> {
+    return this.#machine.idle();
   }
 
   async stop(): Promise<void> {

@@ -109,6 +109,8 @@ export class DomainReception {
   /** True if this process has received the guest's memory. */
   #hasReceivedGuest = false;
   #generationStarted: Promise<void> | undefined;
+  /** The receiver that was started beside pre-copy, until `prepareMemory` takes it. Never rejects. */
+  #early: Promise<IncomingMemory | undefined> | undefined;
   #staged: Attachment | undefined;
   /** Set while the hypervisor that receives this VM may connect to the VM's disk exports. */
   #reserved: DomainSpec | undefined;
@@ -189,6 +191,9 @@ export class DomainReception {
       arriving: (bytes) => this.#arriving(bytes),
       undo: this.undo,
     });
+    // A way back is usually short. Ignore an error: `prepareMemory` tries again.
+    if (hypervisor.receivesEarly && !this.#isOff && choices.every(({ rung }) => rung === "bitmaps"))
+      this.#early = this.#startReceiver().catch(() => undefined);
     return this.#copies;
   }
 
@@ -246,6 +251,7 @@ export class DomainReception {
   async #closeCopies(copies: Copies | undefined): Promise<void> {
     const { metadata, self, clock, domains } = this.#deps;
     const { domain } = this.#incoming;
+    if (this.#early !== undefined) await this.discardMemory();
     await this.#closeBegun();
     await copies?.flush().finally(() => copies.close());
     const about = { domain: domain.id, migration: this.#incoming.migration };
@@ -306,6 +312,15 @@ export class DomainReception {
   }
 
   async prepareMemory(): Promise<IncomingMemory> {
+    if (this.#early === undefined) return this.#startReceiver();
+    const early = await this.#early;
+    if (early === undefined || early.isLost?.())
+      return this.discardMemory().then(() => this.#startReceiver());
+    this.#early = undefined;
+    return early;
+  }
+
+  async #startReceiver(): Promise<IncomingMemory> {
     const { domains } = this.#deps;
     const { domain, generation } = this.#incoming;
     await this.#startGeneration();
@@ -351,6 +366,9 @@ export class DomainReception {
   async discardMemory(): Promise<void> {
     const { domain } = this.#incoming;
     const hypervisor = this.#deps.domains.hypervisor(domain.hypervisor);
+    const early = this.#early;
+    this.#early = undefined;
+    await (await early)?.discard();
     const { state } = await hypervisor.status(domain.id);
     // Call `destroy` even if the guest has ended by itself, because the VM's folder is still there.
     if (state !== "running") await hypervisor.destroy(domain.id);

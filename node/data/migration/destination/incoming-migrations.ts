@@ -248,6 +248,9 @@ export class IncomingMigrations {
       if (begun !== undefined) return begun;
       const busy = this.all().find(({ domain: { id }, state }) => id === domain.id && !isOver(state));
       if (busy !== undefined) await this.#supersede(busy, peer, domain);
+      // An aborted migration may still be closing and labelling the copies.
+      for (const each of this.all())
+        if (each.domain.id === domain.id && each.state.phase === "aborted") await each.idle();
       if (isLost()) throw new Error(`${peer} disconnected while its migration was queued`);
       const incoming = { migration, generation, domain, source: peer, dataBytes, mayDropPoints };
       const driver = this.#driver(incoming, destination.initial);

@@ -28,16 +28,14 @@ type Stage = {
   switching?: Promise<readonly WrittenBlocks[]>;
   /** Blocks that the next round reports besides its own. */
   owed?: Sets | undefined;
-  /** The blocks that have differed from their checksums. */
-  suspects?: Sets;
 };
 
 export class DiskRounds {
   readonly #deps: RoundsDeps;
   /** One reader serves all stages, because a read may outlast its stage. */
   #reader: Promise<PassReader | undefined> | undefined;
-  /** The writes since before the reader's first harvest, until the first `start` takes them. */
-  #earlyWrites: WriteTracker | undefined;
+  /** Tracks the writes from before the first harvest until the switch or the `stop`. */
+  #writes: WriteTracker | undefined;
   #stage: Stage | undefined;
   #harvestedAtMs = 0;
 
@@ -59,7 +57,7 @@ export class DiskRounds {
   prepare(): void {
     const { attachment } = this.#deps;
     if (attachment.openPassReader === undefined) return;
-    this.#earlyWrites = runningDisks(attachment).writes.track();
+    this.#writes = runningDisks(attachment).writes.track();
     this.#reader = attachment.openPassReader();
   }
 
@@ -71,11 +69,9 @@ export class DiskRounds {
     const reader = await this.#reader;
     if (reader === undefined) return this.switchOver();
     await attachment.reserveForMigration?.({ isEarly: true });
-    // Begin anew if the early tracker has missed writes: the logs then count every block as written.
-    const early = this.#earlyWrites?.peek() && this.#earlyWrites;
-    this.#earlyWrites = undefined;
-    stage.direct = { reader, writes: early ?? runningDisks(attachment).writes.track() };
-    if (early === undefined || reader.keepsMarks) await this.#beginPass(reader);
+    const writes = await this.#track(reader).catch(() => undefined);
+    if (writes?.peek() === undefined) return this.switchOver();
+    stage.direct = { reader, writes };
     this.#harvestedAtMs = clock.nowMs();
     const doubts = attachment.untrusted();
     // The tracker has the blocks of a half-done harvest, which are not in the logs yet.
@@ -85,26 +81,29 @@ export class DiskRounds {
     });
   }
 
+  /** Returns a tracker that is older than the last harvest. It has missed writes if the disks cannot be used directly. */
+  async #track(reader: PassReader): Promise<WriteTracker> {
+    // If the early tracker has missed writes, the logs count every block as written.
+    const early = this.#writes?.peek() === undefined ? undefined : this.#writes;
+    this.#writes = early ?? runningDisks(this.#deps.attachment).writes.track();
+    if (early === undefined || reader.keepsMarks) await nextPass(reader);
+    return this.#writes;
+  }
+
   /** Learns of the guest's latest writes, for `take`. A check does so only now and then. */
   async harvest({ isCheck = false } = {}): Promise<void> {
     const { clock } = this.#deps;
-    const reader = this.#stage?.direct?.reader;
-    if (reader === undefined) return;
-    if (!isCheck) await this.#beginPass(reader);
-    else if (clock.nowMs() - this.#harvestedAtMs < CHECK_EVERY_MS) return;
-    // Ignore the error: another program may use QEMU's NBD server for a while, and a later harvest has these writes.
-    else await reader.harvest().catch(() => undefined);
-    this.#harvestedAtMs = clock.nowMs();
-  }
-
-  async #beginPass(reader: PassReader): Promise<void> {
     const stage = this.#stage;
+    const reader = stage?.direct?.reader;
+    if (reader === undefined || (isCheck && clock.nowMs() - this.#harvestedAtMs < CHECK_EVERY_MS)) return;
     try {
-      await (reader.keepsMarks ? reader.clearMarks({ stayMs: STAY_MS }) : reader.harvest());
+      await (isCheck ? reader.harvest() : nextPass(reader));
     } catch {
-      // NBD mode may work all the same, as on a full file system. If it does not, its error names the cause.
-      if (stage === this.#stage) await this.switchOver();
+      // A check can do without: another program may use QEMU's NBD server for a while. Otherwise NBD mode may still
+      // work, as on a full file system. If it does not, its error names the cause.
+      if (!isCheck && stage === this.#stage) await this.switchOver();
     }
+    this.#harvestedAtMs = clock.nowMs();
   }
 
   /** Returns the writes that are known, and that no earlier call has returned. Throws if some were missed. */
@@ -156,9 +155,9 @@ export class DiskRounds {
     if (stage.direct !== undefined) {
       const last = this.#tracked(stage.direct.writes);
       stage.owed = stage.owed === undefined ? last : addTo(stage.owed, last);
-      stage.direct.writes.stop();
       stage.direct = undefined;
     }
+    this.#writes?.stop();
     return attachment.startRounds();
   }
 
@@ -170,36 +169,24 @@ export class DiskRounds {
   putOff(vbd: VbdIndex, blocks: BlockBitmap): void {
     const stage = this.#stage;
     if (stage === undefined) return;
-    const none = (): BlockBitmap[] =>
-      this.#deps.attachment.written().map(({ blockCount }) => new BlockBitmap(blockCount));
-    stage.owed ??= none();
-    stage.suspects ??= none();
-    for (const sets of [stage.owed, stage.suspects]) sets[vbd]!.union(blocks);
-  }
-
-  /**
-   * Adds the blocks that were put off and never written to those that have to be sent before the handover. Post-copy
-   * compares no checksums, so it would send them as they are.
-   */
-  withDamaged(needed: Sets | undefined, written: Sets): Sets | undefined {
-    const suspects = this.#stage?.suspects;
-    if (suspects === undefined) return needed;
-    const damaged = suspects.map((blocks) => blocks.clone());
-    for (const [vbd, blocks] of damaged.entries()) blocks.subtract(written[vbd]!);
-    return needed === undefined ? damaged : addTo(damaged, needed);
+    stage.owed ??= this.#deps.attachment.written().map(({ blockCount }) => new BlockBitmap(blockCount));
+    stage.owed[vbd]!.union(blocks);
   }
 
   /** Ends the rounds. The guest may use its own disks again. */
   stop(): void {
-    this.#stage?.direct?.writes.stop();
+    this.#writes?.stop();
     this.#stage = undefined;
     this.#deps.attachment.stopRounds();
   }
 
   /** Call this when no further `start` follows. Never rejects. */
   async close(): Promise<void> {
-    this.#earlyWrites?.stop();
-    this.#stage?.direct?.writes.stop();
+    this.#writes?.stop();
     await (await this.#reader)?.close().catch(() => undefined);
   }
+}
+
+function nextPass(reader: PassReader): Promise<void> {
+  return reader.keepsMarks ? reader.clearMarks({ stayMs: STAY_MS }) : reader.harvest();
 }

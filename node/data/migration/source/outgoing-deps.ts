@@ -12,6 +12,7 @@ import type { HostSigner } from "../../../transport/host-signer.ts";
 import type { DataDeps } from "../../deps.ts";
 import type { KeptMemory } from "../../domains/copies/kept-memory.ts";
 import type { HostDomains } from "../../domains/host-domains.ts";
+import type { EarlyDials } from "../../early-dials.ts";
 import type { Forecasts } from "../../forecast/forecasts.ts";
 import type { Hooks } from "../../hooks/hooks.ts";
 import type { Freezer } from "../../quiesce/freezer.ts";
@@ -68,6 +69,7 @@ export type OutgoingDeps = DataDeps<
 export type SharedTurns = {
   /** A lock: one VM's memory is copied at a time. The VM holds it until it runs at its destination. */
   memory: Turn<object>;
+  dials: EarlyDials;
   /** Resolves when this host is not loading the memory of any guest that is frozen at its source. */
   untilNoneIsLoaded(): Promise<void>;
   /**

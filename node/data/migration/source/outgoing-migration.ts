@@ -232,6 +232,7 @@ export class OutgoingMigration {
     if (this.#initial.phase !== "negotiating") await this.#foretold.resume();
     const files = this.#initial.phase === "negotiating" ? await domains.vbds.filesOf(this.#domain) : [];
     const hasQcow2 = files.some(({ isQcow2 }) => isQcow2);
+    const way = this.#turns.dials.to(context.destination);
     const reading = { domain: this.#domain, host: context.destination };
     const driver: SourceDriver = new SourceDriver(
       this.#initial,
@@ -239,7 +240,7 @@ export class OutgoingMigration {
       {
         // A migration that has begun must reach its end, whichever version the destination runs by then.
         network: {
-          dial: (...to) => (this.state.phase === "negotiating" ? network : network.ungated).dial(...to),
+          dial: (...to) => (this.state.phase === "negotiating" ? way : network.ungated).dial(...to),
         },
         hypervisor: domains.hypervisor(context.domain.hypervisor),
         attachment,
@@ -307,7 +308,7 @@ export class OutgoingMigration {
         ...this.#deps.link,
         ...this.pause,
         limiter: this.#limiter,
-        address: () => this.#deps.addressOf(context.destination),
+        address: way.address,
       },
     );
     this.#driver = driver;

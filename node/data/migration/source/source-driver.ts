@@ -506,7 +506,7 @@ export class SourceDriver {
     this.protection.dirtied(this.rounds.withOwed(dirty));
     const opening = this.#deps.openingBlocks?.();
     // A VM that is off has no post-copy, so it needs the damaged blocks before the handover.
-    const needed = (this.#deps.isOff && this.#damaged.all) || this.rounds.withDamaged(opening, written);
+    const needed = (this.#deps.isOff && this.#damaged.all) || opening;
     if (opening === undefined) this.#memory.end(attempt);
     this.#lastWrites.fenced(durable);
     this.#machine.later(() => durable.then(() => undefined));

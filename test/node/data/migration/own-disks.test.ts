@@ -162,6 +162,16 @@ it("a tracker that was lost before the migration costs a comparison, on the gues
   expect(await finish()).toMatchObject({ rung: "hashes" });
 });
 
+it("the guest stays on the export if the first switch finds that the kernel has missed writes", async () => {
+  const hosts = await filled({ tracker: "kernel", hasArrived: true });
+  const { guest } = hosts;
+  // Like a device whose writes the kernel does not count, at every switch.
+  vi.spyOn(guest, "written").mockRejectedValue(new Error("another program may have written"));
+  const { finish } = await begin(hosts, hosts.gamma, { blocks: 128 });
+  expect(await finish()).toMatchObject({ rung: "hashes" });
+  expect(guest.windows).toBe(1);
+});
+
 it("a write to a block with a checksum is no damage, and a damaged block does not travel", async () => {
   const hosts = await startDirectHosts({ hasArrived: true });
   const { alpha, beta, id, guest } = hosts;
@@ -199,6 +209,16 @@ it("other replicas get points and backups are made meanwhile, and the next host 
   expect(obstacle).toBe("migration");
   expect(await beta.migrate(id, gamma)).toMatchObject({ rung: "bitmaps", blocksChanged: 2 });
   await expectSame(hosts, gamma);
+});
+
+it.each(["halt", "destroy"] as const)("%s ends the migration, and the VM stays", async (command) => {
+  const hosts = await filled();
+  const { alpha, beta, id } = hosts;
+  const { report } = await begin(hosts, beta);
+  await alpha.service.domains[command](id);
+  await expect(report).rejects.toThrow("the VM is being stopped");
+  expect(await alpha.migrate(id, beta)).toMatchObject({ wasOff: true });
+  await expectSame(hosts, beta);
 });
 
 it("the switch ends a point that is being sent", async () => {
