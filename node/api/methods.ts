@@ -32,6 +32,7 @@ import { maintainHandlers, sparingServicedHosts } from "./maintain/maintain-meth
 import { migrationHandlers } from "./migrations/migration-methods.ts";
 import { withCards } from "./networks/domain-cards.ts";
 import { networkHandlers } from "./networks/network-methods.ts";
+import { CopyCensus } from "./replication/copy-census.ts";
 import { replicationHandlers } from "./replication/replication-methods.ts";
 import { toldReplicaHandlers } from "./replication/told-replicas.ts";
 import { statusHandlers } from "./status/status-methods.ts";
@@ -55,7 +56,12 @@ export function apiHandlers(deps: ApiDeps): ApiHandlers {
   const backups = new LastBackups(deps);
   const inventories = new Inventories(deps);
   const status = statusHandlers(deps, { tried, health, checks, backups, inventories });
-  const withReplicas = toldReplicaHandlers(deps, health, { ...own, ...replicationHandlers(deps) });
+  const census = new CopyCensus(deps);
+  const withReplicas = toldReplicaHandlers(
+    deps,
+    { health, census },
+    { ...own, ...replicationHandlers(deps) },
+  );
   const withBackups = lastBackupHandlers(deps, backups, {
     ...own,
     ...travelling,
@@ -82,9 +88,10 @@ export function apiHandlers(deps: ApiDeps): ApiHandlers {
     ...restoreHandlers(deps, replicationHandlers(deps)),
     ...trialHandlers(deps, tried),
     ...status,
+    ...census.handlers(),
     ...withReplicas,
     ...withBackups,
-    ...knownCheckHandlers({ checks, health }, { ...own, ...withBackups, ...checkHandlers(deps) }),
+    ...knownCheckHandlers({ checks, health }, { ...withReplicas, ...withBackups, ...checkHandlers(deps) }),
     ...accessHandlers(deps),
     ...maintainHandlers(deps),
   });

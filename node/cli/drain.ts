@@ -23,6 +23,7 @@ import {
   printRows,
 } from "./drained-host.ts";
 import { tellingWhatGoesOn } from "./interrupted.ts";
+import { replicatedTo } from "./kept-replicas.ts";
 import { UsageError } from "./output.ts";
 import { printNotice } from "./selection.ts";
 
@@ -161,8 +162,19 @@ async function drain({ client, from, to, options }: Plan): Promise<void> {
   );
   printRows(options, work.vms, {
     none: from.none,
-    notes: [...unmarked, ...undone, ...(await networkNotes(plan))],
+    notes: [...unmarked, ...undone, ...(await replicaNotes(plan)), ...(await networkNotes(plan))],
   });
+}
+
+/** Names the replicas that stay on a host which has given all its VMs away. */
+async function replicaNotes({ call, from, all, isHostStopping }: DrainPlan): Promise<string[]> {
+  if (!all || isHostStopping) return [];
+  const names = replicatedTo(from, await call("list", {}).catch(() => [])).map(({ name }) => name);
+  if (names.length === 0) return [];
+  const revoke = toType`sojourn revoke ${from.hostName}`;
+  return [
+    `${from.hostName} still keeps the replicas of ${names.join(", ")}. To retire it, type ${revoke}, which gives them new places`,
+  ];
 }
 
 /** A migration that the operator has asked for waits for its link without a limit. This says so once for each. */

@@ -3,10 +3,11 @@
  * the migration.
  */
 
-import { type Command, InvalidArgumentError } from "commander";
+import { type Command, InvalidArgumentError, Option } from "commander";
 import type { RecoverReport } from "../contract/api.ts";
 import { type ApiOptions, addApiCommand, printResult, withClient } from "./command.ts";
 import { printable } from "./output.ts";
+import { EXIT_UNDECIDED, isUndecided, recoverHost } from "./recover-host.ts";
 
 type RecoverOptions = ApiOptions & {
   adopt?: boolean;
@@ -15,17 +16,24 @@ type RecoverOptions = ApiOptions & {
   althoughOlder?: boolean;
   dropPoints?: boolean;
   point?: string;
+  host?: string;
+  yes?: boolean;
   on?: string;
 };
-
-const EXIT_UNDECIDED = 4;
 
 export function addRecover(program: Command): void {
   addApiCommand(program, "recover", {
     summary: "bring back a VM whose host is dead, or finish or undo an interrupted migration",
-    example: "sojourn recover web",
+    example: "sojourn recover web\n  sojourn recover --host beta --adopt",
   })
-    .argument("<vm>", "name or id")
+    .argument("[vm]", "name or id")
+    .addOption(
+      new Option(
+        "--host <host>",
+        "all VMs of this lost host: show their best replicas; with --adopt, run each VM there",
+      ).conflicts(["on", "point", "althoughOlder"]),
+    )
+    .option("--yes", "with --host: ask no question")
     .option(
       "--adopt",
       "run the VM here, although the other host does not answer; first make sure that it does not run there",
@@ -45,7 +53,11 @@ export function addRecover(program: Command): void {
       "--drop-points",
       "with --adopt: delete this host's other recovery points, instead of copying them first",
     )
-    .action((domain: string, options: RecoverOptions) => recover(domain, options));
+    .action((domain: string | undefined, options: RecoverOptions) => {
+      if (domain !== undefined && options.host === undefined) return recover(domain, options);
+      if (domain === undefined && options.host !== undefined) return recoverHost(options.host, options);
+      throw new InvalidArgumentError("name either a VM, or with --host the host that is lost");
+    });
 }
 
 async function recover(domain: string, options: RecoverOptions): Promise<void> {
@@ -66,7 +78,7 @@ async function recover(domain: string, options: RecoverOptions): Promise<void> {
     const params = reason === undefined ? { domain } : { domain, adopt: { reason, ...insists } };
     const report = await client.call("recover", params, { onHost: options.on });
     printResult(options, report, formatReport);
-    if (report.decision === "wait" || report.decision === "conflict") process.exitCode = EXIT_UNDECIDED;
+    if (isUndecided(report)) process.exitCode = EXIT_UNDECIDED;
   });
 }
 

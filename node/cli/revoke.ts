@@ -3,12 +3,14 @@
 import type { Command } from "commander";
 import { toType } from "../../protocol/command-text.ts";
 import { quietly } from "../../protocol/errors.ts";
-import type { AdmittedRow, Api } from "../contract/api.ts";
+import type { AdmittedRow, Api, DomainRow, MemberRow } from "../contract/api.ts";
 import type { ControlClient } from "../contract/client.ts";
 import { namedHost } from "../contract/named-host.ts";
 import { type ApiOptions, addApiCommand, printResult, withClient } from "./command.ts";
 import { formatFittingTable } from "./fitting-table.ts";
 import { formatCount } from "./format.ts";
+import { replicatedTo } from "./kept-replicas.ts";
+import { formatNewReplica, listWithSchedules, type NewReplica, placeAnew } from "./new-replicas.ts";
 import { signRevocation } from "./operator-key.ts";
 import { printable, UsageError } from "./output.ts";
 import { isTerminal, isYes } from "./question.ts";
@@ -46,6 +48,12 @@ async function revoke(client: ControlClient, host: string, options: RevokeOption
   const { reason, force, operatorKey } = options;
   if (options.withAdmitted && options.only)
     throw new UsageError("use either --with-admitted or --only, not both");
+  // Ignore the errors: nothing must keep a stolen host from being revoked.
+  const [members, vms] = await Promise.all([
+    client.call("members", {}).catch(() => []),
+    listWithSchedules(client).catch(() => []),
+  ]);
+  if (!options.json) announceReplicas(host, members, vms);
   const withAdmitted = await choose(client, host, options);
   const done = await client.call("revoke", {
     host,
@@ -54,7 +62,24 @@ async function revoke(client: ControlClient, host: string, options: RevokeOption
     ...(force === undefined ? {} : { force }),
     ...(operatorKey === undefined ? {} : { signed: await sign(client, { host, operatorKey, withAdmitted }) }),
   });
-  printResult(options, done, formatRevoked);
+  const replicas: NewReplica[] = [];
+  const gone = members.filter((each) => each.host === done.host || done.excluded?.includes(each.hostName));
+  const left = done.wasExcluded ? [] : vms.filter((vm) => gone.every((each) => each.host !== vm.host));
+  for (const from of gone)
+    for (const vm of replicatedTo(from, left)) replicas.push(await placeAnew(client, vm, from.hostName));
+  printResult(options, { ...done, ...(replicas.length > 0 && { replicas }) }, () =>
+    formatRevoked(done, replicas),
+  );
+}
+
+function announceReplicas(query: string, members: readonly MemberRow[], vms: readonly DomainRow[]): void {
+  const others = members.filter(({ state, self }) => state !== "revoked" && !self);
+  // If the text fits no single member, the daemon says why.
+  const host = quietly(() => namedHost(others, query));
+  if (host === undefined) return;
+  const names = replicatedTo(host, vms).map(({ name }) => name);
+  if (names.length > 0)
+    process.stdout.write(`${printable(`${host.hostName} keeps the replicas of ${names.join(", ")}.`)}\n`);
 }
 
 async function sign(
@@ -99,7 +124,7 @@ function formatAdmitted(rows: readonly AdmittedRow[]): string {
   );
 }
 
-function formatRevoked(result: Api["revoke"]["result"]): string {
+function formatRevoked(result: Api["revoke"]["result"], replicas: readonly NewReplica[]): string {
   const { host, hostName, members, domains, excluded = [], wasExcluded, earlier } = result;
   const byHost = [...Map.groupBy(domains, (domain) => domain.hostName ?? hostName)];
   if (wasExcluded) {
@@ -116,6 +141,7 @@ function formatRevoked(result: Api["revoke"]["result"]): string {
       : `${hostName} (${host}) was revoked already, by ${earlier.byName}: ${earlier.reason}`,
     ...(excluded.length === 0 ? [] : [`Excluded with it: ${excluded.join(", ")}.`]),
     "It still knows the cluster's secret, but no host admits it: `sojourn rotate-secret` makes a new secret.",
+    ...replicas.map(formatNewReplica),
     ...byHost.flatMap(([owner, vms]) => [
       `${mayStillRun(owner, vms)}. Unless ${owner} is off, a restore or an adoption starts a second guest.`,
       ...vms.map(({ name, copies }) =>

@@ -303,6 +303,7 @@ export class HostDrain {
     const { call, isHostStopping, busy = {} } = this.#plan;
     this.#refuseCancelled();
     vm.to = to.hostName;
+    const obstacle = await this.#divertReplicas(row, to.query);
     const isPatient = this.#isMoveAskedFor && !isHostStopping;
     const watch = new LinkWatch(row, to.hostName, () => call("cancel", this.#target(row)));
     const onEvent = (progress: MigrationSummary): void => {
@@ -324,7 +325,24 @@ export class HostDrain {
     const restart = wasRestarted
       ? ["it wrote too much memory to move while it ran, and was restarted", ...bootNotes]
       : [];
-    return [...restart, ...replicationNotes(report), ...doubts].join("; ") || undefined;
+    const isHere = report.replicationChanges?.some((change) => change.to === this.#plan.from.hostName);
+    const why = isHere && obstacle !== undefined ? [`its replica has no other place: ${obstacle}`] : [];
+    return [...restart, ...replicationNotes(report), ...why, ...doubts].join("; ") || undefined;
+  }
+
+  /** Keeps the VM's replicas off a host that is emptied of everything. Returns why that has failed, if it has. */
+  async #divertReplicas(row: DomainRow, to: string): Promise<string | undefined> {
+    const { call, all, isHostStopping } = this.#plan;
+    if (!all || isHostStopping) return undefined;
+    const { obstacle } = await call("divert-replicas", {
+      domain: row.id,
+      generation: row.generation,
+      to,
+    }).catch((error: unknown) => ({
+      obstacle: nodeErrorOf(error).message,
+    }));
+    this.#refuseCancelled();
+    return obstacle;
   }
 
   /** Whether the VM's host cannot reach `hostName` right now. Gossip would take some seconds to notice. */

@@ -30,7 +30,7 @@ export function copiesOf(
   const points = replications.flatMap(({ host, point }): KnownCopy[] =>
     point === undefined ? [] : [{ host, generation: point.generation, updatedAt: point.atMs, isPoint: true }],
   );
-  return [...points, ...replicas]
+  return [...points, ...replicas.filter(({ state }) => state !== "unknown")]
     .filter(({ generation }) => generation > 0)
     .toSorted((a, b) => b.generation - a.generation || b.updatedAt - a.updatedAt)
     .filter(({ host }, index, all) => all.findIndex((other) => other.host === host) === index);

@@ -1,9 +1,11 @@
-/** Takes VMs through a drain and home again, on three hosts of which none allows another one anything. */
+/** Takes VMs through a drain and home again, on three hosts that need to allow nothing for that. Then one is lost. */
 
 import { afterAll, beforeAll, expect, test } from "vitest";
 import type { PlannedMoves } from "../../node/contract/api.ts";
 import { Cluster, type ClusterHost } from "../../testnet/harness/cluster.ts";
-import { createDomain, expectUnharmed, sojourn, sojournJson } from "./hosts.ts";
+import { createDomain, expectUnharmed, losePower, sendPoints, sojourn, sojournJson } from "./hosts.ts";
+
+const PATIENT = { timeout: 90_000, interval: 250 };
 
 let cluster: Cluster;
 let alpha: ClusterHost;
@@ -134,4 +136,88 @@ test("`migrate` to a host in maintenance works with a note, and the right of ret
   await expect(alpha.call("migrate", { domain: "ns2", to: "alpha", anywhere: true })).rejects.toMatchObject({
     code: "COMMANDS_NOT_TAKEN",
   });
+});
+
+async function replicasOf(host: ClusterHost, name: string): Promise<string[]> {
+  const rows = await host.call("replicas", { domain: name });
+  return rows.map(({ hostName }) => hostName).sort();
+}
+
+async function schedulesOf(host: ClusterHost, domain: string): Promise<string[]> {
+  const { protection = [] } = await host.call("show", { domain });
+  return protection.map(({ hostName, everySeconds, keep }) => `${hostName} ${everySeconds} ${keep}`);
+}
+
+test("no host lists a copy that was purged, also if the VM's host has missed that", async () => {
+  for (const host of cluster.hosts) await host.call("maintenance", { on: false });
+  await createDomain(alpha, "mail", { fillBytes: 2 ** 20, workload: "idle" });
+  await alpha.call("migrate", { domain: "mail", to: "beta" });
+  await beta.call("migrate", { domain: "mail", to: "gamma" });
+  await expect.poll(() => replicasOf(alpha, "mail"), PATIENT).toEqual(["alpha", "beta"]);
+  expect((await sojourn(alpha, "destroy", "mail", "--purge")).stdout).toBe(
+    "removed this host's copy of mail; the VM is on gamma\n  beta keeps its replica\n",
+  );
+  expect(await replicasOf(gamma, "mail")).toEqual(["beta"]);
+  for (const host of [alpha, beta])
+    await expect.poll(() => replicasOf(host, "mail"), PATIENT).toEqual(["beta"]);
+  // beta's records are from before the purge.
+  await gamma.call("migrate", { domain: "mail", to: "beta" });
+  await expect.poll(() => replicasOf(beta, "mail"), PATIENT).toEqual(["gamma"]);
+});
+
+test("`drain --all` puts no replica onto the host that it empties, also if another host types it", async () => {
+  await beta.call("protect", { domain: "mail", host: "gamma", everyMs: 3_600_000, keep: 2 });
+  await beta.call("allow", { host: "alpha", admin: true });
+  const { code, stdout } = await sojourn(alpha, "drain", "beta", "--all", "--to", "gamma");
+  expect({ code, stdout }).toMatchObject({
+    code: 0,
+    stdout: expect.stringContaining("replicated to alpha instead of gamma"),
+  });
+  await expect.poll(() => schedulesOf(gamma, "mail"), PATIENT).toEqual(["alpha 3600 2"]);
+  await beta.call("maintenance", { on: false });
+  await beta.call("disallow", { host: "alpha" });
+  expect((await sojourn(gamma, "end", "replication", "mail", "beta")).code).toBe(0);
+});
+
+// This test is the last one, because it loses gamma.
+test("two commands on one host bring back the VMs of a dead one, and give the replicas new places", async () => {
+  await createDomain(gamma, "git", { fillBytes: 2 ** 20, workload: "idle" });
+  await createDomain(alpha, "web", { fillBytes: 2 ** 20, workload: "idle" });
+  await gamma.call("protect", { domain: "git", host: "beta", everyMs: 3_600_000 });
+  await alpha.call("protect", { domain: "web", host: "gamma", everyMs: 20_000, keep: 3 });
+  const sentAtMs = Date.now();
+  for (const name of ["git", "mail"]) await sendPoints(gamma, name);
+  await expect.poll(() => replicasOf(alpha, "git"), PATIENT).toEqual(["beta"]);
+  const recover = (...more: string[]) => sojourn(alpha, "recover", "--host", "gamma", ...more);
+  expect(await recover("--adopt", "--yes")).toMatchObject({
+    code: 2,
+    stderr: expect.stringContaining("gamma is alive"),
+  });
+  await losePower(gamma);
+  await expect.poll(() => places(alpha), PATIENT).toContain("git unknown on gamma");
+  const [{ ageSeconds } = {}] = await alpha.call("replicas", { domain: "git" });
+  expect(ageSeconds).toBeLessThanOrEqual((Date.now() - sentAtMs) / 1000);
+
+  expect(await recover()).toMatchObject({
+    code: 4,
+    stdout: expect.stringMatching(/^git +beta +1\.\d+ +its writes since/m),
+  });
+  expect(await recover("--adopt")).toMatchObject({ code: 2, stderr: expect.stringContaining("--yes") });
+  expect(await recover("--adopt", "--yes")).toMatchObject({
+    code: 1,
+    stdout: expect.stringContaining("adopted mail on alpha"),
+  });
+  await beta.call("allow", { host: "alpha", admin: true });
+  expect(await recover("--adopt", "--yes")).toMatchObject({
+    code: 0,
+    stdout: expect.stringContaining("adopted git on beta"),
+  });
+  await expectUnharmed(beta, "git");
+  await expect.poll(async () => (await recover("--adopt")).stdout, PATIENT).toBe("gamma has no VM\n");
+
+  expect((await sojourn(alpha, "revoke", "gamma")).stdout).toMatch(
+    /^gamma keeps the replicas of git, mail, web\./,
+  );
+  expect(await schedulesOf(alpha, "web")).toEqual(["beta 20 3"]);
+  expect(await schedulesOf(beta, "git")).toEqual(["alpha 3600 undefined"]);
 });

@@ -202,6 +202,14 @@ describe.skipIf(!CAN_RUN)("rolling maintenance (needs root, nft and time namespa
     await verifyAll(lab, vms, "home");
   });
 
+  test("a run that ends an earlier drain starts the VMs that this drain has shut down, and no others", async () => {
+    await lab.type("beta", "migrate web beta");
+    await lab.type("beta", "drain");
+    expect(await lab.type("beta", "maintain beta --yes")).toContain("web was shut down by a drain");
+    expect((await beta.host.call("show", { domain: "web" })).state).toBe("running");
+    await beta.host.call("migrate", { domain: "web", to: "alpha" });
+  });
+
   test("a run waits for a backup both ways, and puts each VM back as it was, unless an operator decides otherwise", async () => {
     const backUp = async ({ host }: Machine, domain: string): Promise<() => Promise<unknown>> => {
       const [id, served] = [crypto.randomUUID(), Promise.withResolvers()];

@@ -151,6 +151,7 @@ const MISTAKES: Readonly<Record<string, readonly [typed: string, right: string][
   "label vm": [["label wbe tier=front", "web"]],
   "maintain host": [["maintain betta --yes", "beta"]],
   "maintain --without": [["maintain --without betta --yes", "beta"]],
+  "recover --host": [["recover --host betta --adopt --yes", "beta"]],
   "undrain host": [["undrain betta", "beta"]],
 };
 

@@ -8,6 +8,7 @@ import { toType } from "../../../protocol/command-text.ts";
 import { isOffState } from "../../../protocol/travelling-state.ts";
 import { presentAmong } from "../../../storage/files/hanging-disks.ts";
 import { arrivals, postCopyOf } from "../../../storage/metadata/journal-queries.ts";
+import { onMembers } from "../../../storage/metadata/known-copies.ts";
 import type { Metadata } from "../../../storage/metadata/metadata.ts";
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
 import type { Api, Purged, Released } from "../../contract/api.ts";
@@ -142,11 +143,12 @@ async function refuseStray({ recovery }: PurgeDeps, { id, name: domain }: Domain
 
 /** Returns the names of the other hosts that have a copy of the VM. */
 async function replicasOf(deps: PurgeDeps, record: DomainRecord): Promise<string[]> {
-  const copies = await knownCopies(deps, record.id);
-  const owner = record.owner === deps.self ? deps.self : deps.placements.view(record.id)?.claim.host;
-  return copies
-    .filter(({ host }) => host !== (owner ?? record.owner))
-    .map(({ host }) => deps.peers.nameOf(host));
+  const { self, placements, membership, peers } = deps;
+  const claim = record.owner === self ? undefined : placements.view(record.id)?.claim;
+  const copies =
+    claim === undefined ? await knownCopies(deps, record.id) : onMembers(claim.replicas, membership);
+  const owner = claim?.host ?? record.owner;
+  return copies.filter(({ host }) => host !== self && host !== owner).map(({ host }) => peers.nameOf(host));
 }
 
 /** Returns a reason why this host may have the VM's only complete copy; undefined if another host certainly has one. */

@@ -7,17 +7,15 @@ import { NodeError } from "../../errors/errors.ts";
 import type { ApiDeps } from "../deps.ts";
 import { domainRows } from "../domains/domain-rows.ts";
 import { homeField } from "../label-rows.ts";
-import { groupsOf } from "../labels/ruled-migrations.ts";
 import { domainElsewhere, domainHere, hostCalled, hostNameOf } from "../names.ts";
-import { moveOf, planDrain } from "./drain-plan.ts";
-import { chooseHosts } from "./host-choice.ts";
-import { type HostOffer, type Offered, Offers } from "./offers.ts";
+import { planDrain } from "./drain-plan.ts";
+import { divertReplicas, replicaHost } from "./replica-hosts.ts";
 
 const PLAN_TIMEOUT_MS = 120_000;
 
 export function drainHandlers(
   deps: ApiDeps,
-): Pick<ApiHandlers, "drain-plan" | "choose-host" | "away-from-home" | "vms-in-use"> {
+): Pick<ApiHandlers, "drain-plan" | "choose-host" | "divert-replicas" | "away-from-home" | "vms-in-use"> {
   const forMembers = new Turns();
   const hostOf = (query: string | undefined): string =>
     query === undefined ? deps.self : hostCalled(deps, query).host;
@@ -36,6 +34,7 @@ export function drainHandlers(
       if (to === undefined) throw new NodeError("NO_HOST_FITS", { domain: name, reason: obstacle });
       return { ...move, to, why };
     },
+    "divert-replicas": (params) => divertReplicas(deps, params),
     "away-from-home": ({ host }) => awayFrom(deps, hostOf(host)),
     "vms-in-use": async () => ({ domains: (await deps.data().status.transfers()).read }),
   };
@@ -63,43 +62,6 @@ async function destination(deps: ApiDeps, query: string): Promise<PlannedMove> {
     domain: query,
     reason: `it has just left ${hostNameOf(deps, host)}`,
   });
-}
-
-/**
- * Chooses a host that could run the VM, preferably at another site. Keeps a host that gets the VM's recovery points
- * already, so that a repeated command adds no replica.
- */
-async function replicaHost(deps: ApiDeps, query: string): Promise<PlannedMove> {
-  const { labels, membership, self } = deps;
-  const offers = new Offers(deps);
-  const vm = await offers.describe(await domainHere(deps, query), { isToMove: false });
-  const kept = vm.replications.find(
-    ({ host, everyMs }) => everyMs !== undefined && membership.isMember(host),
-  );
-  if (kept !== undefined) {
-    const to = { host: kept.host, hostName: hostNameOf(deps, kept.host) };
-    return {
-      domain: vm.id,
-      name: vm.name,
-      to,
-      why: "it has the replica already",
-      bytes: 0,
-      readBytes: 0,
-      notes: [],
-    };
-  }
-  const { site } = labels.ofHost(self).labels;
-  const choices = await chooseHosts<Offered, HostOffer>(
-    {
-      hosts: await offers.destinations(),
-      groups: groupsOf(deps),
-      labelsOf: (host) => labels.ofHost(host),
-      isPreferred: (host) => site !== undefined && (labels.ofHost(host).labels.site ?? site) !== site,
-      ask: (offered, host) => offers.ask(offered, host),
-    },
-    [vm],
-  );
-  return moveOf(vm, choices.get(vm.id)!);
 }
 
 export async function awayFrom(deps: ApiDeps, home: string): Promise<DomainRow[]> {

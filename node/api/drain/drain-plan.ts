@@ -78,10 +78,10 @@ async function leavingDomains(
 async function choicesFor(
   deps: ApiDeps,
   records: readonly DomainRecord[],
-  { to, without = [], isRoundTrip }: Request,
+  { to, all = false, without = [], isRoundTrip }: Request,
 ): Promise<Map<string, Choice<HostOffer>>> {
   const only = to === undefined ? undefined : hostCalled(deps, to).host;
-  const offers = new Offers(deps);
+  const offers = new Offers(deps, { isEmptied: all });
   const stuck = new Map<string, Choice<HostOffer>>();
   const vms: Offered[] = [];
   const home = isRoundTrip ? new ReturnRoom(deps) : undefined;

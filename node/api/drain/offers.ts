@@ -45,11 +45,14 @@ const EXAMINED_AT_ONCE = 16;
 
 export class Offers {
   readonly #deps: ApiDeps;
+  readonly #isEmptied: boolean;
   readonly #askers = new Map<string, Promise<BatchingAsker>>();
   readonly #lanes = new Lanes(EXAMINED_AT_ONCE);
 
-  constructor(deps: ApiDeps) {
+  /** `isEmptied`: this host is to get no replicas. */
+  constructor(deps: ApiDeps, { isEmptied = false } = {}) {
     this.#deps = deps;
+    this.#isEmptied = isEmptied;
   }
 
   /** Returns the other members. Asks those that seem to be in maintenance whether they still are. */
@@ -116,6 +119,11 @@ export class Offers {
       return this.#disksFor(vm, probe);
     });
     const { replicationChanges = [], ...losses } = answer.effects ?? {};
+    const changes = replicationChanges.map((change) =>
+      this.#isEmptied && change.to === this.#deps.hostName
+        ? { ...change, to: "a third host, if there is one," }
+        : change,
+    );
     const vbds = [...disks, ...lackedLayers(domain.config, probe).map(asWholeDisk)];
     return {
       vbds,
@@ -124,7 +132,10 @@ export class Offers {
       losesPoints: answer.effects?.pointsLost !== undefined,
       replicationChanges,
       warnings: [...textsOf(differences), ...replicationNotes({ ...to, ...losses })],
-      notes: [...replicationNotes({ ...to, replicationChanges }), ...(await doubtNotes(this.#deps, vm.id))],
+      notes: [
+        ...replicationNotes({ ...to, replicationChanges: changes }),
+        ...(await doubtNotes(this.#deps, vm.id)),
+      ],
     };
   }
 

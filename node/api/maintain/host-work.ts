@@ -17,7 +17,7 @@ import { VmsInUse } from "../drain/vms-in-use.ts";
 import { hostNameOf } from "../names.ts";
 import { named } from "../words.ts";
 import { isOn, memberFacts, ownOutages, ownVms, unfinishedWork } from "./member-facts.ts";
-import { objectionsTo } from "./objections.ts";
+import { type OwnVm, objectionsTo } from "./objections.ts";
 import {
   drainedRisk,
   lostPoints,
@@ -258,7 +258,7 @@ export class HostWork implements TurnWork {
 
   /** Returns the VMs to fetch, and those that are here but may have to be started. */
   async #absences(run: string): Promise<Absence[]> {
-    const { domains, running = domains, staying } = this.#vms.of(run);
+    const { domains, running = domains, staying, staysDrained } = this.#vms.of(run);
     const away = (await this.#call("away-from-home", {}))
       .filter(({ id }) => !staying.includes(id))
       .map(absenceOf);
@@ -267,10 +267,20 @@ export class HostWork implements TurnWork {
     await this.#vms.change(run, ({ drained }) => ({
       drained: [...drained.filter((id) => away.every((vm) => vm.id !== id)), ...stopped],
     }));
-    const off = (await ownVms(this.#deps)).filter((vm) => !isOn(vm) && domains.includes(vm.id));
-    const here = off.map(({ id, name }) => ({ id, name, isAway: false, wasRunning: false }));
-    // An operator's `drain` during the turn has its own list. A damaged one must not keep the other VMs away.
+    // An operator's `drain` has its own list. A damaged one must not keep the other VMs away.
     const notes = await this.#call("drained", {}).catch(() => []);
+    // A turn that ends an earlier drain starts that drain's VMs too, unless they have been on another host since.
+    const isNoted = ({ id }: OwnVm): boolean => {
+      const generation = this.#deps.placements.view(id)?.claim.generation;
+      return (
+        !staysDrained &&
+        notes.some((note) => note.domain === id && (note.generation ?? generation) === generation)
+      );
+    };
+    const off = (await ownVms(this.#deps)).filter(
+      (vm) => !isOn(vm) && (domains.includes(vm.id) || isNoted(vm)),
+    );
+    const here = off.map(({ id, name }) => ({ id, name, isAway: false, wasRunning: false }));
     const drained = [
       ...this.#vms.of(run).drained,
       ...notes.map(({ domain }) => domain).filter((id) => here.some((vm) => vm.id === id)),

@@ -66,7 +66,7 @@ async function ownTurn(
   const drained: Objection = {
     verdict: "note",
     risk: drainedRisk(host),
-    says: `${hostName} is drained already; its turn ends that, and fetches its VMs`,
+    says: `${hostName} is drained already; its turn ends that, and puts its VMs back`,
   };
   const waits = await waitsOfMoves(deps, moves);
   const objections = [

@@ -16,12 +16,15 @@ import type { ApiDeps } from "../deps.ts";
 import { doubtNotes } from "../doubt-notes.ts";
 import { replicaObstacles } from "../hypervisor-differences.ts";
 import { domainElsewhere, domainHere, hostCalled } from "../names.ts";
+import { bestReplicas } from "./best-replicas.ts";
 import { pointOf, ratesText, replicationRows } from "./replication-rows.ts";
 
 /** How long `points` waits for a host's answer. */
 const ASKED_MS = 5_000;
 
-export function replicationHandlers(deps: ApiDeps): Pick<ApiHandlers, "protect" | "unprotect" | "points"> {
+export function replicationHandlers(
+  deps: ApiDeps,
+): Pick<ApiHandlers, "protect" | "unprotect" | "points" | "best-replicas"> {
   return {
     protect: (params) => protect(deps, params),
     unprotect: async ({ domain: query, host }) => {
@@ -43,6 +46,7 @@ export function replicationHandlers(deps: ApiDeps): Pick<ApiHandlers, "protect" 
       return { domain, name, protection, notes: [note] };
     },
     points: ({ domain }) => points(deps, domain),
+    "best-replicas": ({ host }) => bestReplicas(deps, host),
   };
 }
 
@@ -67,20 +71,24 @@ async function keeperCalled(
 
 async function protect(
   deps: ApiDeps,
-  { domain: query, host: wanted, amends, isNamed, ...schedule }: Api["protect"]["params"],
+  { domain: query, host: wanted, amends, isNamed, ...given }: Api["protect"]["params"],
 ): Promise<Api["protect"]["result"]> {
   const domain = await domainHere(deps, query);
   const { host, hostName } = hostCalled(deps, wanted);
   if (host !== deps.self) await deps.versions.refuse(host);
+  const replaced = amends && !isNamed ? await orphanFor(deps, domain, host) : undefined;
+  const schedule = { ...replaced?.schedule, ...given };
   const request = { host, name: hostName, ...schedule, ...(amends && !isNamed && { keepsChoice: true }) };
   const { keep } = schedule;
   const dropped = keep === undefined ? [] : await droppedNotes(deps, domain, { host, hostName, keep });
   const { name } = await deps.data().replication.protect(domain, request);
+  if (replaced !== undefined) await deps.data().replication.unprotect(domain, replaced.host);
   await endFormerNamesakes(deps, domain, hostName);
   const outrun = await deps.data().replication.outrun(domain, host);
   const record = await deps.metadata.domains.get(domain);
   const obstacles = record === undefined ? [] : await replicaObstacles(record, () => deps.peers.ask(host));
   const notes = [
+    ...(replaced === undefined ? [] : [`${hostName} takes the place of ${deps.peers.nameOf(replaced.host)}`]),
     ...dropped,
     ...(await doubtNotes(deps, domain)),
     ...obstacles.map(
@@ -98,6 +106,27 @@ async function protect(
       : []),
   ];
   return { domain, name, protection: await protectionOf(deps, domain), ...(notes.length > 0 && { notes }) };
+}
+
+type Orphan = {
+  host: string;
+  schedule: Pick<Api["protect"]["params"], "everyMs" | "keep" | "quiesce" | "bandwidth">;
+};
+
+/** Returns a schedule of a former member, which `host` takes over unless it has a schedule of its own. */
+async function orphanFor(
+  { metadata, membership }: ApiDeps,
+  domain: string,
+  host: string,
+): Promise<Orphan | undefined> {
+  const all = (await metadata.replications.list(domain)).filter(({ everyMs }) => everyMs !== undefined);
+  const orphan = all.find((each) => !membership.isMember(each.host));
+  if (orphan === undefined || all.some((each) => each.host === host)) return undefined;
+  const { keep, quiesce } =
+    (await metadata.terms.get(domain))?.schedules.find((each) => each.host === orphan.host) ?? {};
+  const { everyMs, bandwidth } = orphan;
+  const more = { ...(keep && { keep }), ...(quiesce && { quiesce }), ...(bandwidth && { bandwidth }) };
+  return { host: orphan.host, schedule: { everyMs: everyMs!, ...more } };
 }
 
 /** Names the points that a host deletes if it keeps only `keep`. Call this before the host gets that number. */

@@ -2,9 +2,11 @@
 
 import { z } from "zod";
 import { KEEP_MAX } from "../../../protocol/limits.ts";
-import { bandwidth, DAY_MS, domainParams, reference } from "../fields.ts";
+import { bandwidth, commandParams, DAY_MS, domainParams, reference } from "../fields.ts";
 import { method, TO_OWNER } from "../method.ts";
-import { Protected, Protection } from "../schemas/replication.ts";
+import { BestReplicas, Protected, Protection } from "../schemas/replication.ts";
+
+export const COPIES_ASKED_MAX = 1000;
 
 export const replicationMethods = {
   /**
@@ -49,6 +51,42 @@ export const replicationMethods = {
     result: Protected,
     audited: ["host"],
     forwarded: TO_OWNER,
+  }),
+  /**
+   * Call this before a migration to `to` that empties the VM's host. The replicas that the migration would put onto
+   * that host then go to other hosts.
+   */
+  "divert-replicas": method({
+    params: z.strictObject({ ...commandParams.shape, to: reference }),
+    result: z.strictObject({
+      obstacle: z.string().describe("why no other host can keep a replica").exactOptional(),
+    }),
+    audited: ["to"],
+    forwarded: TO_OWNER,
+  }),
+  /** Asks all hosts for their copies of one host's VMs, and returns the one from which each VM is best adopted. */
+  "best-replicas": method({
+    params: z.strictObject({ host: reference }),
+    result: BestReplicas,
+    audited: false,
+  }),
+  /** Says of which of these VMs this host has a copy, and when its newest recovery point was taken. */
+  "held-copies": method({
+    params: z.strictObject({ domains: z.array(reference).max(COPIES_ASKED_MAX).readonly() }),
+    result: z
+      .array(
+        z.strictObject({ domain: z.string(), isHeld: z.boolean(), pointAtMs: z.number().exactOptional() }),
+      )
+      .readonly(),
+    audited: false,
+    isOpenToMembers: true,
+  }),
+  /** Makes the VM's host ask the calling host whether that still has its copy of the VM. */
+  "ask-for-copy": method({
+    params: domainParams,
+    result: z.strictObject({}),
+    audited: false,
+    isOpenToMembers: true,
   }),
   /** Lists the recovery points of the VM on all hosts that answer. */
   points: method({

@@ -62,6 +62,19 @@ export const Left = z.strictObject({
 });
 
 export const Revoked = z.strictObject({
+  replicas: z
+    .array(
+      z.strictObject({
+        domain: z.string(),
+        name: z.string(),
+        hostName: z.string().describe("the VM's host"),
+        to: z.string().describe("the replica's new host").exactOptional(),
+        obstacle: z.string().describe("why it has none").exactOptional(),
+      }),
+    )
+    .readonly()
+    .describe("only from the command: the VMs whose replicas the host has kept")
+    .exactOptional(),
   earlier: Revocation.describe("only if the host was revoked already").exactOptional(),
   host: z.string(),
   hostName: z.string(),

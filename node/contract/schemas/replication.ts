@@ -2,6 +2,7 @@
 
 import { z } from "zod";
 import { bandwidth } from "../fields.ts";
+import { HostRow } from "./hosts.ts";
 import { Bytes, Count, Seconds, Time } from "./values.ts";
 
 const Point = z.strictObject({
@@ -64,6 +65,31 @@ export const Protection = z.strictObject({
     .exactOptional(),
 });
 export type Protection = z.infer<typeof Protection>;
+
+export const BestReplicas = z.strictObject({
+  host: z.string(),
+  hostName: z.string(),
+  state: HostRow.shape.state,
+  domains: z
+    .array(
+      z.strictObject({
+        domain: z.string(),
+        name: z.string(),
+        replica: z
+          .strictObject({
+            host: z.string(),
+            hostName: z.string(),
+            point: z.string().describe("absent for a copy that a migration has left").exactOptional(),
+            at: Time.describe("an adoption loses all later writes").exactOptional(),
+            damagedBytes: Bytes.exactOptional(),
+          })
+          .describe("absent if no host that answers has one")
+          .exactOptional(),
+        unheard: z.array(z.string()).readonly().describe("hosts with a copy that do not answer"),
+      }),
+    )
+    .readonly(),
+});
 
 export const Protected = z.strictObject({
   domain: z.string(),

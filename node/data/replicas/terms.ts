@@ -95,16 +95,23 @@ export async function changesOfMove(
   to: string,
 ): Promise<ScheduleChange[]> {
   const { self, hostName, nameOf } = deps;
-  const schedules = await schedulesOf(deps, record.id);
-  const choices = choicesOf(deps, record);
-  const { changes } = termsAfter(
-    { schedules, choices },
-    { from: self, to, gone: await goneOf(deps, choices) },
-  );
+  const changes = await movedSchedules(deps, record, to);
   const named = async (host: string): Promise<string> => (host === self ? hostName : nameOf(host));
   return Promise.all(
     changes.map(async (change) => ({ from: await named(change.from), to: await named(change.to) })),
   );
+}
+
+/** Like `changesOfMove`, with the hosts' ids. */
+export async function movedSchedules(
+  deps: MoveDeps,
+  record: DomainRecord,
+  to: string,
+): Promise<ScheduleChange[]> {
+  const schedules = await schedulesOf(deps, record.id);
+  const choices = choicesOf(deps, record);
+  return termsAfter({ schedules, choices }, { from: deps.self, to, gone: await goneOf(deps, choices) })
+    .changes;
 }
 
 async function goneOf({ self, isMember }: MoveDeps, choices: readonly Choice[]): Promise<string[]> {

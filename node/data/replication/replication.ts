@@ -356,7 +356,12 @@ export class Replication {
    * Call this when a migration to `host` has failed. Its pre-copy may have overwritten that host's point, which is then
    * forgotten, and sent again. Never rejects.
    */
-  async migrationFailed(id: string, host: string): Promise<void> {
+  migrationFailed(id: string, host: string): Promise<void> {
+    return this.confirmPoint(id, host, { resends: true });
+  }
+
+  /** Asks the host for its point, and forgets the point if it is gone. Never rejects. */
+  async confirmPoint(id: string, host: string, { resends = false } = {}): Promise<void> {
     const { metadata, log } = this.#deps;
     try {
       await this.#started.promise;
@@ -365,11 +370,11 @@ export class Replication {
       if (record?.point === undefined) return;
       const schedule = this.#schedules.get(id)?.get(host) ?? this.#single(record);
       schedule.isPointInDoubt = true;
-      if (await this.#confirmPoint(schedule)) return;
+      if ((await this.#confirmPoint(schedule)) || !resends) return;
       schedule.dueAtMs = this.#deps.clock.nowMs();
       this.#plan(id);
     } catch (error) {
-      log.warn("a recovery point could not be checked after a failed migration", { domain: id, error });
+      log.warn("a recovery point could not be checked", { domain: id, error });
     }
   }
 

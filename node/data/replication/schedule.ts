@@ -108,6 +108,6 @@ export function problemOf(
   if (error instanceof PointRefused) return `${host} says: ${wordsOf(host, error.message)}`;
   const { code } = error as { code?: string };
   if (code === "HOST_UNKNOWN")
-    return `${host} was revoked, or has left the cluster; ${toType`sojourn end replication ${domain} ${host}`} ends this`;
+    return `${host} was revoked, or has left the cluster; ${toType`sojourn protect ${domain} --auto`} chooses another host, ${toType`sojourn end replication ${domain} ${host}`} ends this`;
   return versionRefusalIn(error) ?? messageOf(error);
 }

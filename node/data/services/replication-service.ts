@@ -1,14 +1,18 @@
+import type { Choice } from "../../../protocol/messages.ts";
 import type { ScheduleChange } from "../../../protocol/points/moved-schedules.ts";
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
 import type { CheckSide } from "../../ipc/check-side.ts";
-import type { Outrun, ReplicationRequest, ReplicationSide } from "../../ipc/data-side.ts";
+import type { Outrun, ReplicationRequest } from "../../ipc/data-side.ts";
 import type { HeldPoints } from "../../ipc/held-points.ts";
+import type { ReplicaSide } from "../../ipc/replica-side.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
 import type { Forecasts } from "../forecast/forecasts.ts";
+import { changeChoices } from "../replicas/choices.ts";
 import type { IncomingPoints } from "../replicas/incoming-points.ts";
+import { type MoveDeps, movedSchedules } from "../replicas/terms.ts";
 import type { CopyAhead, Replication } from "../replication/replication.ts";
 
-export type ReplicationServiceDeps = {
+export type ReplicationServiceDeps = MoveDeps & {
   domains: HostDomains;
   forecasts: Forecasts;
   replication: Replication;
@@ -17,7 +21,7 @@ export type ReplicationServiceDeps = {
   templates?: readonly string[];
 };
 
-export class ReplicationService implements ReplicationSide {
+export class ReplicationService implements ReplicaSide {
   readonly #deps: ReplicationServiceDeps;
   readonly #copying = new Set<CopyAhead & { query: string; ending: AbortController }>();
 
@@ -52,6 +56,22 @@ export class ReplicationService implements ReplicationSide {
 
   async changesOfMove(query: string, to: string): Promise<ScheduleChange[]> {
     return this.#deps.replication.changesOfMove(await this.#deps.domains.mine(query), to);
+  }
+
+  async confirmPoint(id: string, host: string): Promise<void> {
+    await this.#deps.replication.confirmPoint(id, host);
+  }
+
+  async scheduleComingHere(id: string, to: string): Promise<string | undefined> {
+    const changes = await movedSchedules(this.#deps, await this.#deps.domains.mine(id), to);
+    return changes.find((change) => change.to === this.#deps.self)?.from;
+  }
+
+  async choose(id: string, choice: Choice): Promise<void> {
+    await changeChoices(this.#deps, await this.#deps.domains.mine(id), (choices) => [
+      ...choices.filter(({ host }) => host !== choice.host),
+      choice,
+    ]);
   }
 
   async copyAhead(query: string, to: { host: string; name: string }): Promise<void> {

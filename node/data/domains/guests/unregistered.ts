@@ -1,8 +1,16 @@
 /** Finds the VMs that libvirt or Xen has on this host, and that Sojourn does not know. */
 
 import type { Metadata } from "../../../../storage/metadata/metadata.ts";
+import { untilAborted } from "../../../../storage/turns.ts";
 import type { Inventory } from "../../../contract/schemas/hosts.ts";
 import type { Hypervisor } from "../../../hypervisors/hypervisor.ts";
+
+/** A hypervisor that hangs must not make the whole data process seem to hang. */
+const ANSWER_MS = 2_000;
+
+export async function unlessSilent<T>(answer: Promise<T> | undefined): Promise<T | undefined> {
+  return answer && untilAborted(answer, AbortSignal.timeout(ANSWER_MS)).catch(() => undefined);
+}
 
 /** Leaves out the VMs of a hypervisor that does not answer. */
 export async function unregisteredVms(
@@ -14,7 +22,7 @@ export async function unregisteredVms(
     manager,
     liveImport,
   }: Pick<Hypervisor, "kind" | "manager" | "liveImport">) => {
-    const vms = (await (manager ?? liveImport)?.listVms().catch(() => [])) ?? [];
+    const vms = (await unlessSilent((manager ?? liveImport)?.listVms())) ?? [];
     if (vms.length === 0) return [];
     const records = (await domains.list()).filter(
       ({ hypervisor, state }) => hypervisor === kind && state !== "gone",

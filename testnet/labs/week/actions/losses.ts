@@ -1,6 +1,7 @@
 /** The operator deals with hosts that never come back: he revokes them, replaces them, or makes the cluster anew. */
 
 import { type Action, NEVER_DRAWN } from "../action.ts";
+import { adoptSettings, receivers, untilPoint } from "../copies.ts";
 import { HOSTS } from "../model.ts";
 import type { Operator } from "../operator.ts";
 import { untilMembersAgree } from "../report-checks.ts";
@@ -10,9 +11,14 @@ import { newestBackup } from "../way-out.ts";
 import { restoreLost } from "./restore.ts";
 
 async function revokeHost(operator: Operator, step: Step): Promise<void> {
-  if (!(await operator.succeeds(step, { mustWork: step.words.includes("--force") }))) return;
+  const { code, text } = await operator.type(step, { mustWork: step.words.includes("--force") });
+  if (code !== 0) return;
   operator.model.wasRevoked(step.words[2]!);
   await untilMembersAgree(operator);
+  const [, to] = /is now replicated to (\w+) instead/.exec(text) ?? [];
+  if (to === undefined) return;
+  await adoptSettings(operator);
+  if (receivers(operator).includes(to)) await untilPoint(operator, to, 0);
 }
 
 const revoke: Action = {

@@ -32,8 +32,12 @@ const protect: Action = {
     const mayVote =
       !model.wasFolderRestored && model.down.size === 0 && model.full.size + model.tampered.size === 0;
     const isRestart = step.words.includes("--failover");
+    // `status` advises --auto for a replica on a revoked host, also if no other host is left.
+    const isFree = (host: string): boolean =>
+      model.destinations.includes(host) && !model.vm.schedules.has(host);
     return (
       isUsuallyPossible(model, step) &&
+      (!step.words.includes("--auto") || model.others.some(isFree)) &&
       (!isRestart || (mayVote && !model.placement.hasRule && step.words.includes("--on")))
     );
   },
@@ -47,6 +51,10 @@ const protect: Action = {
     if (off === "all") vm.schedules.clear();
     else if (off !== undefined) vm.schedules.delete(off);
     if (off === "all" || step.words.includes("--no-failover")) vm.hasFailover = false;
+    if (step.words.includes("--auto")) {
+      await adoptSettings(operator);
+      for (const host of receivers(operator)) await untilPoint(operator, host, 0);
+    }
     // Without --on, --failover chooses the host for a replica.
     if (on === undefined) return step.words.includes("--failover") ? adoptSettings(operator) : undefined;
     const [before, limit, every] = [
