@@ -110,6 +110,7 @@ export type QmpCommands = {
   "calc-dirty-rate": Command<{ "calc-time": number; "sample-pages": number }>;
   /** `dirty-rate` is in MiB per second. */
   "query-dirty-rate": Command<undefined, { status: string; "dirty-rate"?: number }>;
+  "x-query-roms": Command<undefined, { "human-readable-text": string }>;
   "x-query-ramblock": Command<undefined, { "human-readable-text": string }>;
   /** `path`: the virtio device inside a virtio card. The features have the form "NAME: explanation". */
   "x-query-virtio-status": Command<
@@ -158,6 +159,8 @@ export type QmpCommands = {
   "blockdev-create": Command<{ "job-id": string; options: BlockdevOptions }>;
   "query-jobs": Command<undefined, readonly JobInfo[]>;
   "job-cancel": Command<{ id: string }>;
+  "job-pause": Command<{ id: string }>;
+  "job-resume": Command<{ id: string }>;
   "job-dismiss": Command<{ id: string }>;
   "x-debug-query-block-graph": Command<
     undefined,

@@ -34,3 +34,8 @@ function sentenceOf(detail: QmpErrorDetail): string {
       return `the program at ${detail.path} does not speak QMP: ${detail.reason}`;
   }
 }
+
+/** A `catch` handler that ignores a command refused by QEMU, but rethrows a lost connection. */
+export function ignoreRefusal(error: unknown): void {
+  if (!(error instanceof QmpError) || error.code !== "QMP_ERROR") throw error;
+}

@@ -4,8 +4,9 @@ import { setTimeout as pause } from "node:timers/promises";
 import { toType } from "../../../protocol/command-text.ts";
 import { NodeError } from "../../errors/errors.ts";
 import type { JobInfo } from "./commands.ts";
+import { ignoreRefusal } from "./errors.ts";
 import type { LibvirtDisk } from "./libvirt-disks.ts";
-import { ignoreRefusal, type QmpClient } from "./qmp-client.ts";
+import type { QmpClient } from "./qmp-client.ts";
 
 /** By QEMU's type of a job: the command of `virsh` that starts it. */
 const COMMANDS: Readonly<Record<string, string>> = {
@@ -26,14 +27,18 @@ export async function refuseJobs(qmp: QmpClient, backedUp: readonly string[] = [
   if (jobs.length === 0) return;
   const isServing = (await qmp.execute("query-block-exports")).length > 0;
   const job = jobs.find((one) => isServing || one.type !== "backup" || !backedUp.includes(diskOf(one)));
-  if (job === undefined) return;
+  if (job !== undefined) throw await busyWith(qmp, job);
+}
+
+/** Returns the error VBD_BUSY for this job. */
+export async function busyWith(qmp: Pick<QmpClient, "execute">, job: JobInfo): Promise<NodeError> {
   const { name = "VM" } = await qmp.execute("query-name");
   const disk = diskOf(job);
   const abort =
     job.type === "backup"
       ? toType`virsh domjobabort ${name}`
       : toType`virsh blockjob ${name} ${disk} --abort`;
-  throw new NodeError("VBD_BUSY", {
+  return new NodeError("VBD_BUSY", {
     vbd: `the disk ${disk} of ${name}`,
     holder: `a job of libvirt (${COMMANDS[job.type]})`,
     remedy: `try again when the job has ended; ${abort} cancels it`,
@@ -86,7 +91,11 @@ export async function releaseJobIds(qmp: QmpClient, isChosen: (id: string) => bo
 }
 
 async function blockJobs(qmp: QmpClient): Promise<JobInfo[]> {
-  return (await qmp.execute("query-jobs")).filter(({ type }) => type in COMMANDS);
+  return (await qmp.execute("query-jobs")).filter(isBlockJob);
+}
+
+export function isBlockJob({ type }: JobInfo): boolean {
+  return type in COMMANDS;
 }
 
 /** Whether this job only reserves an id for us. libvirt also uses `create-…` ids; the job's error tells them apart. */

@@ -20,6 +20,9 @@ import { isRecord } from "../../system/json-object.ts";
 import { LineSplitter } from "../../system/lines.ts";
 import type { QmpArguments, QmpCommandName, QmpReturn } from "./commands.ts";
 import { QmpError } from "./errors.ts";
+import { JobGuard, NODE_QUERIES } from "./job-guard.ts";
+
+export { ignoreRefusal } from "./errors.ts";
 
 /** Longest line that QEMU may send. The list of all block nodes of a large machine has some hundred kilobytes. */
 const LINE_SIZE_MAX = 16 * 1024 * 1024;
@@ -65,6 +68,7 @@ export class QmpClient {
   readonly #lossListeners = new Set<(loss: QmpError) => void>();
   /** Requests that cannot be sent yet, because bytes before them have not left this process. */
   readonly #unsent: Request[] = [];
+  readonly #jobs = new JobGuard(this);
   #version: QmpVersion | undefined;
   #loss: QmpError | undefined;
   #errno: string | undefined;
@@ -148,10 +152,12 @@ export class QmpClient {
 
   /**
    * Runs a command. Throws QMP_ERROR with QEMU's own text if it fails. Throws QMP_CLOSED if the connection ends first: it is
-   * then not known whether the command was carried out.
+   * then not known whether the command was carried out. A query of block nodes may throw VBD_BUSY: see job-guard.ts.
    */
   execute<Name extends QmpCommandName>(command: Name, ...args: QmpArguments<Name>): Promise<QmpReturn<Name>> {
-    return this.#request(undefined, command, ...args);
+    const send = (): Promise<QmpReturn<Name>> => this.#request(undefined, command, ...args);
+    if (command === "blockdev-create") return this.#jobs.reserve(Object(args[0])["job-id"], send);
+    return NODE_QUERIES.includes(command) && !this.#jobs.isIdle ? this.#jobs.run(send) : send();
   }
 
   /**
@@ -282,6 +288,7 @@ export class QmpClient {
   }
 
   #emit(event: QmpEvent): void {
+    this.#jobs.hear(event);
     for (const listener of [...this.#listeners]) listener(event);
   }
 
@@ -325,9 +332,4 @@ function versionOf(greeting: Record<string, unknown>): QmpVersion {
 function reasonOf(error: unknown): string {
   if (error instanceof QmpError && "reason" in error.detail) return error.detail.reason;
   return messageOf(error);
-}
-
-/** A `catch` handler that ignores a command refused by QEMU, but rethrows a lost connection. */
-export function ignoreRefusal(error: unknown): void {
-  if (!(error instanceof QmpError) || error.code !== "QMP_ERROR") throw error;
 }

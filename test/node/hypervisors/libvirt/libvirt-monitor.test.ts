@@ -86,7 +86,7 @@ it("sends queries together, and new nodes on exports together, but neither besid
   const file = exportOptions("below", { socketPath: "/none", exportName: "disk" });
   await Promise.allSettled([
     client.execute("query-status"),
-    client.execute("query-block"),
+    client.execute("query-jobs"),
     client.execute("blockdev-add", file),
     client.execute("blockdev-add", { driver: "raw", "node-name": "one", file }),
     client.execute("blockdev-add", upperOptions("other", "below")),

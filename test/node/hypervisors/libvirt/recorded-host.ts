@@ -95,7 +95,7 @@ export class RecordedHost {
   /** Gives the domain a QEMU 10.0 that has these answers to its commands. */
   giveQemu(uuid: string, answers: Readonly<Record<string, object>> = {}): void {
     const version = { return: { qemu: { major: 10, minor: 0, micro: 2 }, package: "" } };
-    this.#qemu = { uuid, answers: { "query-version": version, ...answers } };
+    this.#qemu = { uuid, answers: { "query-version": version, "query-jobs": { return: [] }, ...answers } };
   }
 
   /** Lets libvirt refuse a command from now on. */
