@@ -11,7 +11,7 @@ import { closeSync, fchmodSync, lstatSync, openSync, rmSync, writeFileSync } fro
 import { join } from "node:path";
 import type { BlockNodeInfo } from "./commands.ts";
 import { allowBackups, type BackupTargets, refuseBackups } from "./libvirt-backups.ts";
-import { isInactive, type LibvirtDisk, type NamedNode } from "./libvirt-disks.ts";
+import { isInactive, type LibvirtDisk, type NamedNode, nodeNamed } from "./libvirt-disks.ts";
 import { releaseJobIds, reserveJobId } from "./libvirt-jobs.ts";
 import { ignoreRefusal, type QmpClient } from "./qmp-client.ts";
 
@@ -30,18 +30,7 @@ export async function lockDisks(
 ): Promise<void> {
   const locked = lockedNodes(nodes);
   const unlocked = disks.flatMap(targetsOf).filter((node) => !locked.includes(node["node-name"]));
-  for (const node of unlocked) {
-    await qmp.execute("blockdev-add", {
-      driver: "qcow2",
-      "node-name": lockOf(node["node-name"]),
-      "read-only": true,
-      // libvirt's AppArmor profile allows no file locks in that folder.
-      file: { driver: "file", filename: emptyImageIn(folder), locking: "off" },
-      backing: node["node-name"],
-      // QEMU allows no active node above an inactive one.
-      ...(isInactive(node) && { active: false }),
-    });
-  }
+  for (const node of unlocked) await addLock(qmp, node, { folder, name: lockOf(node["node-name"]) });
   if (targets !== undefined && disks.some(({ format }) => format === undefined))
     await refuseBackups(qmp, targets);
   for (const disk of disks) {
@@ -49,6 +38,44 @@ export async function lockDisks(
     if (disk.format === undefined) await reserveJobId(qmp, "backup", disk);
     if (disk.backing !== undefined) await reserveJobId(qmp, "pull", disk);
   }
+}
+
+/**
+ * Makes the locks of qcow2 images anew, so that QEMU closes these images when it freezes the guest. It does that from the lock
+ * downwards, but some versions skip each node that is older than the last device's, such as ours for a raw disk.
+ */
+export async function renewImageLocks(
+  qmp: QmpClient,
+  disks: readonly LibvirtDisk[],
+  { nodes, folder }: { nodes: readonly BlockNodeInfo[]; folder: string },
+): Promise<void> {
+  const locked = lockedNodes(nodes);
+  const images = disks.filter(({ format }) => format !== undefined).flatMap(targetsOf);
+  for (const node of images.filter((one) => locked.includes(one["node-name"]))) {
+    const name = lockOf(node["node-name"]);
+    const spare = `${name}-2`;
+    if (nodeNamed(nodes, spare) === undefined) await addLock(qmp, node, { folder, name: spare });
+    await qmp.execute("blockdev-del", { "node-name": name });
+    await addLock(qmp, node, { folder, name });
+    await qmp.execute("blockdev-del", { "node-name": spare });
+  }
+}
+
+async function addLock(
+  qmp: QmpClient,
+  node: NamedNode,
+  { folder, name }: { folder: string; name: string },
+): Promise<void> {
+  await qmp.execute("blockdev-add", {
+    driver: "qcow2",
+    "node-name": name,
+    "read-only": true,
+    // libvirt's AppArmor profile allows no file locks in that folder.
+    file: { driver: "file", filename: emptyImageIn(folder), locking: "off" },
+    backing: node["node-name"],
+    // QEMU allows no active node above an inactive one.
+    ...(isInactive(node) && { active: false }),
+  });
 }
 
 /** Removes all locks, including an earlier process's. Deletes the nodes last: they mark an unfinished unlock. */

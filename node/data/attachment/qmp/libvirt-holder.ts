@@ -21,7 +21,13 @@ import {
   readGraph,
 } from "../../../hypervisors/qmp/libvirt-disks.ts";
 import { cancelJobs, refuseJobs, reserveJobId } from "../../../hypervisors/qmp/libvirt-jobs.ts";
-import { lockDisks, lockedNodes, lockOf, targetsOf } from "../../../hypervisors/qmp/libvirt-locks.ts";
+import {
+  lockDisks,
+  lockedNodes,
+  lockOf,
+  renewImageLocks,
+  targetsOf,
+} from "../../../hypervisors/qmp/libvirt-locks.ts";
 import {
   activate,
   closeDetached,
@@ -185,7 +191,9 @@ class LibvirtHolder implements VbdHolder {
   async excludeJobs(): Promise<void> {
     try {
       await refuseBackups(this.#qmp, this.#backupTargets());
-      for (const disk of await this.#disks()) await reserveJobId(this.#qmp, "backup", disk);
+      const graph = await this.#graph();
+      for (const disk of allDisksOf(graph)) await reserveJobId(this.#qmp, "backup", disk);
+      await renewImageLocks(this.#qmp, graph.disks, { ...graph, ...(await this.#options.sockets()) });
     } finally {
       await refuseJobs(this.#qmp);
     }

@@ -1,6 +1,7 @@
 /** Tests the attachment of libvirt's domains with a real QEMU, whose block nodes are named as libvirt names them. */
 
-import { truncateSync } from "node:fs";
+import { execFileSync } from "node:child_process";
+import { readFileSync, statSync, truncateSync } from "node:fs";
 import { afterEach, beforeEach, describe, expect, onTestFinished, test, vi } from "vitest";
 import { libvirtHolding } from "../../../../../node/data/attachment/qmp/libvirt-holder.ts";
 import { type Holding, QmpAttachment } from "../../../../../node/data/attachment/qmp/qmp-attachment.ts";
@@ -76,6 +77,15 @@ describe.skipIf(!hasQemu)("a guest on libvirt's block nodes", () => {
     ];
   }
 
+  /** Works during a block job, too. */
+  async function namesInQemu(): Promise<string> {
+    const client = await qmp();
+    return JSON.stringify([
+      await client.execute("x-debug-query-block-graph"),
+      await client.execute("query-jobs"),
+    ]);
+  }
+
   /** Starts a job that runs until it is cancelled, and names it as libvirt does. */
   async function startJob(kind: "copy" | "backup", vbd: number, device: string): Promise<void> {
     const client = await qmp();
@@ -111,7 +121,7 @@ describe.skipIf(!hasQemu)("a guest on libvirt's block nodes", () => {
   test.each(["copy", "backup"] as const)("stays on its files while libvirt's %s job runs", async (kind) => {
     await startJob(kind, 0, "libvirt-1-storage");
     await expect(attachment.points.begin()).rejects.toMatchObject({ code: "VBD_BUSY" });
-    expect(JSON.stringify(await nodesAndJobs())).not.toMatch(/sojourn|vbd\d/);
+    expect(await namesInQemu()).not.toMatch(/sojourn|"vbd\d(-\w{10})?"/);
   });
 
   test("stays on its files if a job begins just before the lock", async () => {
@@ -124,7 +134,7 @@ describe.skipIf(!hasQemu)("a guest on libvirt's block nodes", () => {
       return execute(...request);
     });
     await expect(attachment.points.begin()).rejects.toMatchObject({ code: "VBD_BUSY" });
-    expect(JSON.stringify(await nodesAndJobs())).not.toMatch(/sojourn|vbd\d/);
+    expect(await namesInQemu()).not.toMatch(/sojourn|"vbd\d(-\w{10})?"/);
   });
 
   test.each(["a point", "its start"])(
@@ -245,4 +255,44 @@ describe.skipIf(!hasQemu)("a guest on libvirt's block nodes", () => {
     await stage.io(0, `write -P 1 ${VBD_BYTES} 4096`);
     expect(await writtenBlocks()).toEqual([[blockCountOf(VBD_BYTES)], []]);
   });
+});
+
+test.skipIf(!hasQemu)("QEMU closes a qcow2 image beside a raw disk when it freezes the guest", async () => {
+  const stage = new QemuStage();
+  await stage.folder.begin();
+  onTestFinished(() => stage.remove());
+  const plain = stage.options();
+  const [image, raw] = plain.vbds;
+  const options = { ...plain, vbds: [{ ...image!, isQcow2: true as const }, raw!] };
+  const { size } = statSync(image!.path);
+  const format = "lazy_refcounts=on,cluster_size=4096";
+  execFileSync("qemu-img", ["create", "-q", "-f", "qcow2", "-o", format, image!.path, "64k"]);
+  expect(statSync(image!.path).size).toBeLessThan(size);
+  const args = [
+    ...["-blockdev", `file,node-name=libvirt-1-storage,filename=${image!.path}`],
+    ...["-blockdev", "qcow2,node-name=libvirt-1-format,file=libvirt-1-storage"],
+    ...["-blockdev", `file,node-name=libvirt-2-storage,filename=${raw!.path}`],
+    ...["-device", "virtio-blk-pci,id=vbd0-device,drive=libvirt-1-format"],
+    ...["-device", "virtio-blk-pci,id=vbd1-device,drive=libvirt-2-storage"],
+  ];
+  stage.qemu = await stage.qemus.start(args, { qmpPath: stage.qmpPath });
+  const sockets = async () => ({ folder: options.socketFolder, exports: options.nbdSocketPath });
+  const holding = libvirtHolding({ ...options, sockets, formats: async () => new Map() });
+  const attachment = await QmpAttachment.open({ ...options, holding });
+  const { client } = await stage.connections.acquire(stage.qmpPath);
+  try {
+    await attachment.beginWindow();
+    await attachment.reserveForMigration();
+    await stage.io(0, "write -P 1 0 4096");
+    const isDirty = () => (readFileSync(image!.path)[79]! & 1) === 1;
+    expect(isDirty()).toBe(true);
+    await client.execute("migrate", { uri: "exec:cat >/dev/null" });
+    await expect
+      .poll(async () => (await client.execute("query-migrate")).status, { timeout: 30_000 })
+      .toBe("completed");
+    expect(isDirty()).toBe(false);
+  } finally {
+    await stage.qemu.kill();
+    await attachment.close();
+  }
 });
