@@ -26,20 +26,20 @@ export type BootRoms = z.infer<typeof BootRoms>;
 
 /** The `romsize` of a card whose ROM is not in its own memory. */
 const NO_SIZE = 2 ** 32 - 1;
-/** A line of `info roms`. The BIOS ends at 4 GiB. */
+/** A line of `x-query-roms`. The BIOS ends at 4 GiB. */
 const ROM = /^addr=([0-9a-f]+) size=0x([0-9a-f]+) mem=rom name="(.*)"\r?$/gm;
 const BIOS_END = 2 ** 32;
 
 /** Reads the ROMs that the running guest has. The host's own files may have been updated since it started. */
 export async function bootRomsOf(client: QmpClient): Promise<BootRoms> {
-  const listed = await client.execute("human-monitor-command", { "command-line": "info roms" });
+  const { "human-readable-text": listed } = await client.execute("x-query-roms");
   const bios = [...listed.matchAll(ROM)].flatMap(([, address = "", size = "", file = ""]) => {
     const sizeBytes = Number.parseInt(size, 16);
     return Number.parseInt(address, 16) + sizeBytes === BIOS_END
       ? [{ file, sizeBytes, isPadded: false }]
       : [];
   });
-  const cards = allDevices(await readDevices(client)).flatMap(({ properties }) => {
+  const cards = allDevices((await readDevices(client)) ?? []).flatMap(({ properties }) => {
     const [, file] = /^"(.+)"$/.exec(properties.get("romfile") ?? "") ?? [];
     const sizeBytes = Number.parseInt(properties.get("romsize") ?? "", 10);
     return file !== undefined && sizeBytes < NO_SIZE ? [{ file, sizeBytes, isPadded: true }] : [];

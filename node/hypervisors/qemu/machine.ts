@@ -3,6 +3,8 @@
  * the machine's state. Also works for a running QEMU that another program started.
  */
 
+import { HypervisorError } from "../errors.ts";
+import { QmpError } from "../qmp/errors.ts";
 import type { QmpClient } from "../qmp/qmp-client.ts";
 
 export type MachineDevice = {
@@ -28,7 +30,13 @@ export type Machine = {
   devices: readonly MachineDevice[];
 };
 
+/** Throws HYPERVISOR_PROCESS_FAILED if QEMU cannot list its devices. */
 export async function readMachine(client: QmpClient): Promise<Machine> {
+  const devices = await readDevices(client);
+  if (devices === undefined) {
+    const reason = "this QEMU was built without its human monitor, so it cannot list the VM's devices";
+    throw new HypervisorError({ code: "HYPERVISOR_PROCESS_FAILED", reason });
+  }
   const cpus = await client.execute("query-cpus-fast");
   const path = cpus[0]?.["qom-path"] ?? "";
   const ofCpu = (property: string): Promise<unknown> => client.execute("qom-get", { path, property });
@@ -40,12 +48,19 @@ export async function readMachine(client: QmpClient): Promise<Machine> {
     // Only x86 has this property.
     cpuFeatures: featuresOf(await ofCpu("feature-words").catch(() => [])),
     memory: parseMemory(blocks["human-readable-text"]),
-    devices: await readDevices(client),
+    devices,
   };
 }
 
-export async function readDevices(client: QmpClient): Promise<MachineDevice[]> {
-  return parseTree(await client.execute("human-monitor-command", { "command-line": "info qtree" }));
+/** Returns undefined if QEMU was built without its human monitor. */
+export async function readDevices(client: QmpClient): Promise<MachineDevice[] | undefined> {
+  try {
+    return parseTree(await client.execute("human-monitor-command", { "command-line": "info qtree" }));
+  } catch (error) {
+    const detail = error instanceof QmpError ? error.detail : undefined;
+    if (detail?.code === "QMP_ERROR" && detail.class === "CommandNotFound") return undefined;
+    throw error;
+  }
 }
 
 /** All devices as a flat list, each before its children. */

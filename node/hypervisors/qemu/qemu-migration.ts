@@ -23,6 +23,9 @@ export type MigrationStatus =
 const CANCELLABLE = ["active", "pre-switchover", "device", "cancelling"] as const;
 const OVER: readonly MigrationStatus[] = ["completed", "cancelled", "failed", "lost"];
 
+/** libvirt before 12.10 can stop passing events on, so a wait without events also asks QEMU at this interval. */
+const ASK_EVERY_MS = 3_000;
+
 export type MigrationListener = {
   /** Called when a pass over the memory has ended. */
   onPass(pass: number): void;
@@ -49,6 +52,9 @@ export class QemuMigration {
   #status: MigrationStatus = "setup";
   #isFinishing = false;
   #isGivenUp = false;
+  #isAsking = false;
+  /** The status that QEMU has last answered, if no event has brought it. */
+  #missed: MigrationStatus | undefined;
 
   private constructor(
     client: QmpClient,
@@ -90,7 +96,9 @@ export class QemuMigration {
   /** Resolves when the migration has one of `statuses`, or is over. Returns its status. */
   async until(...statuses: MigrationStatus[]): Promise<MigrationStatus> {
     while (!statuses.includes(this.#status) && !this.isOver) {
-      await new Promise<void>((resolve) => this.#waiting.add(resolve));
+      const changed = new Promise<void>((resolve) => this.#waiting.add(resolve));
+      const asking = setInterval(() => void this.#ask(), ASK_EVERY_MS).unref();
+      await changed.finally(() => clearInterval(asking));
     }
     return this.#status;
   }
@@ -121,6 +129,22 @@ export class QemuMigration {
    */
   async #unblock(): Promise<void> {
     if (this.#isGivenUp && this.#isFinishing) (await this.pieces.catch(() => undefined))?.destroy();
+  }
+
+  /** Takes QEMU's answer only when it comes for the second time: at the first, its event may be on its way. */
+  async #ask(): Promise<void> {
+    if (this.#isAsking) return;
+    this.#isAsking = true;
+    const before = this.#status;
+    // Ignore the error: `onLoss` reports a lost connection.
+    const { status } = await this.#client.execute("query-migrate").catch(() => ({ status: before }));
+    this.#isAsking = false;
+    const missed = this.#status === before && status !== before ? (status as MigrationStatus) : undefined;
+    if (missed !== undefined && missed === this.#missed) {
+      this.#enter(missed);
+      await this.#unblock();
+    }
+    this.#missed = missed;
   }
 
   #event({ event, data }: QmpEvent): void {

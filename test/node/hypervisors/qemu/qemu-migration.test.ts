@@ -137,3 +137,27 @@ describe("before a freeze, while QEMU 9 cannot write its stream", () => {
     expect(await client.execute("query-status")).toMatchObject({ status });
   });
 });
+
+it("a cancel ends although libvirt has stopped passing QEMU's events on", async () => {
+  const { client, streamPath } = await connectTo(async (qmp, path) => {
+    const say = (message: object): void => void qmp.write(`${JSON.stringify(message)}\n`);
+    let status = "active";
+    say({ QMP: { version: { qemu: { major: 10, minor: 0, micro: 0 } }, capabilities: [] } });
+    for await (const line of createInterface(qmp)) {
+      const { execute, id } = JSON.parse(line) as { execute: string; id: string };
+      if (execute === "migrate") connect(path).resume();
+      if (execute === "migrate_cancel") status = "cancelled";
+      say({ return: execute === "query-migrate" ? { status } : {}, id });
+    }
+  });
+  const listener = { onPass: () => {}, onStatus: () => {} };
+  const migration = await QemuMigration.begin(client, { stream: await serveStream(streamPath), listener });
+  vi.useFakeTimers({ toFake: ["setInterval", "clearInterval"] });
+  onTestFinished(() => void vi.useRealTimers());
+  void migration.cancel();
+  while (!migration.isOver) {
+    vi.advanceTimersToNextTimer();
+    await client.execute("query-status");
+  }
+  expect(migration.status).toBe("cancelled");
+});
