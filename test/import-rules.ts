@@ -292,6 +292,7 @@ export const UNGATED: Record<string, readonly string[]> = {
     "hypervisors/libvirt/defined-marks",
     "hypervisors/libvirt/earlier-stays",
     "hypervisors/libvirt/elsewhere",
+    "hypervisors/libvirt/held-starts",
     "hypervisors/libvirt/restore-pipe",
     "hypervisors/marks",
     "hypervisors/qemu/opened-parts",

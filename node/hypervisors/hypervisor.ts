@@ -212,6 +212,8 @@ export type SettingsChange = {
 /** `notes` tell the user what else has changed, such as the address of a new network card. */
 export type ChangedSettings = { config: string; notes: readonly string[] };
 
+export type Refusal = { says: string; remedy: string };
+
 /**
  * Prevents another program, such as libvirt, from starting a VM during and after an offline migration. Each method's
  * change is durable when the method resolves.
@@ -228,6 +230,8 @@ export type RestingDomains = {
   findsOwned(spec: DomainSpec): Promise<void>;
   /** Throws HYPERVISOR_BAD_SPEC if the other program would refuse the definition in these settings. */
   refuseUndefinable(config: string): Promise<void>;
+  /** Says why the other program has refused the definition of a VM that this host owns; undefined if it has not. */
+  refusalOf(config: string): Refusal | undefined;
   /** Call this when a restore has replaced the VM's disks here. It then keeps the settings that belong to this host. */
   keepHostSettings(spec: DomainSpec): Promise<void>;
   /** Looks in the other program for a VM with the same name or UUID. Returns its name, or undefined. */

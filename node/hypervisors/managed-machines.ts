@@ -33,6 +33,8 @@ export interface ManagedMachines {
    * disks.
    */
   settingsToSave(vm: RecordedMachine): Promise<string>;
+  /** Calls `edited` at once when a user changes the VM's stored settings, without a call to the manager. Returns its end. */
+  watchEdits(config: string, edited: (error: Error) => void): () => void;
   /** Returns the `earlier` settings, with the disks and the firmware's state of the `present` ones. */
   withPresentDisks(earlier: string, present: string): string;
 }

@@ -230,6 +230,43 @@ describe.skipIf(LACK !== undefined)(
       expect(await bytesOn(alpha, disk)).toEqual([FIRST, WRITTEN]);
     });
 
+    it("after a boot, the daemon makes up for an autostart that the hook has held back", async () => {
+      await create("raw");
+      await protect();
+      await replicated(0);
+      await alpha.stop();
+      await sh(`virsh destroy ${domain}; rm -r /run/libvirt/sojourn-starts`);
+      await expect(sh(`virsh start ${domain}`)).rejects.toThrow("may have adopted");
+      await alpha.start();
+      await until(
+        "the guest runs",
+        async () => (await sh(`virsh domstate ${domain}`)).includes("running") || undefined,
+      );
+    });
+
+    it("a VM stays if it is edited while it is frozen", async () => {
+      await create("raw");
+      const edit = (): Promise<string> => sh(`virsh desc ${domain} --config late`);
+      await expect(stalled("source-frozen", migrate, edit)).rejects.toThrow("its settings were changed");
+      await migrate();
+      await expect.poll(() => sh(`virsh desc ${domain} --config`, beta)).toContain("late");
+    });
+
+    it("a VM with a shared disk and a shared folder is saved without them, and keeps them in a restore", async () => {
+      const parts = `<disk type='file' device='disk'><driver name='qemu' type='raw'/><source file='${IMAGES}/shared'/><target dev='vdb'/><shareable/></disk><filesystem><source dir='/var/tmp'/><target dir='media'/></filesystem>`;
+      await create(
+        "raw",
+        () => `truncate -s 1M ${IMAGES}/shared; sed -i "s|</devices>|${parts}&|" /var/tmp/vm.xml`,
+      );
+      expect(await backedUp()).toEqual([FIRST, "00"]);
+      await protect();
+      await replicated(0);
+      const lack = "lacks what the guest wrote to vdb, and the shared folder media";
+      const said = await sojourn("restore", domain, "--from", `/var/tmp/${domain}`, "--yes", "--force");
+      expect([said.includes(lack), said.includes("cannot be kept")], said).toEqual([true, false]);
+      expect(await sh(`virsh dumpxml --inactive ${domain}`)).toMatch(/<shareable\/>.*<filesystem/s);
+    });
+
     it("starts and ends are reported by events, also after libvirt has restarted", async () => {
       await create("raw");
       const uuid = await libvirt.virsh("alpha", "domuuid", domain);

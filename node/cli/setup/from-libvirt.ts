@@ -8,7 +8,6 @@ import { diskObstacles, disksOf, qcow2Of } from "../../hypervisors/libvirt/disks
 import { memoryBytesOf } from "../../hypervisors/libvirt/domain-xml.ts";
 import { Libvirt } from "../../hypervisors/libvirt/libvirt.ts";
 import { isRefusal, LibvirtError } from "../../hypervisors/libvirt/libvirt-error.ts";
-import { immovable } from "../../hypervisors/libvirt/obstacle.ts";
 import type { DomainRef } from "../../hypervisors/libvirt/rpc-protocol.ts";
 import { parseXml } from "../../hypervisors/libvirt/xml.ts";
 import { nearestName } from "../../system/nearest-name.ts";
@@ -31,8 +30,8 @@ export async function readLibvirtDomain(
         `${toType`sojourn create ${nameLike(found)} --from-libvirt ${found.startsWith("-") ? uuid : found}`} gives the VM such a name; libvirt keeps "${found}"`,
     );
   const domain = parseXml(await libvirt.xml(uuid));
-  const disks = disksOf(domain);
-  for (const { element } of disks) for (const obstacle of diskObstacles(element)) throw immovable(obstacle);
+  // The daemon names the disks that are left out, and takes them over when their obstacles are gone.
+  const disks = disksOf(domain).filter(({ element }) => diskObstacles(element).next().done);
   return {
     name: name ?? found,
     hypervisor: "libvirt",

@@ -18,6 +18,7 @@ import {
   type Testimony,
 } from "../../../protocol/recovery.ts";
 import type { Generation } from "../../../protocol/units.ts";
+import { unsavedWarning } from "../../../protocol/unsaved-disks.ts";
 import { type PostCopy, postCopyOf } from "../../../storage/metadata/journal-queries.ts";
 import type { CustodyReport, RecoverReport } from "../../contract/api.ts";
 import { ApiError } from "../../errors/control-errors.ts";
@@ -299,7 +300,7 @@ export class Recovery {
   }
 
   async #recoverHere(
-    { id, name }: { id: string; name: string },
+    { id, name, description }: { id: string; name: string; description: { config: string } },
     { adopt }: { adopt?: RecoverRequest["adopt"] | undefined },
   ): Promise<RecoverReport> {
     this.#refuseReplaced({ id, name });
@@ -316,7 +317,8 @@ export class Recovery {
     if (older !== undefined) found.push(describeStates(older, this.#deps.nameOf));
     const mayLack = turns.theirs === undefined && mine.incoming?.missingBlocks !== 0;
     const lacks = mayLack ? await this.#lostSourceWarning(id) : undefined;
-    const advice = [outcome.advice, warning, lacks].filter((part) => part !== undefined).join(". ");
+    const unsaved = outcome.adoption && unsavedWarning("The replica", description);
+    const advice = [outcome.advice, unsaved, warning, lacks].filter((part) => part !== undefined).join(". ");
     // `wait` tells the user that all is not well, as for any migration whose other end is silent.
     const decided = lacks !== undefined && decision.do === "nothing" ? "wait" : decision.do;
     return { domain: id, name, found, did, decision: decided, ...outcome, advice };

@@ -1,6 +1,6 @@
 /** The warnings about a VM that is saved although a part of it is left out. */
 
-import { unsavedDisks } from "../../../protocol/unsaved-disks.ts";
+import { unsavedDisks, unsavedParts } from "../../../protocol/unsaved-disks.ts";
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
 import type { DomainRow } from "../../contract/api.ts";
 import { nodeErrorOf } from "../../errors/told-errors.ts";
@@ -15,10 +15,11 @@ export type SaveWarning = NonNullable<DomainRow["saveWarnings"]>[number];
 export function saveWarningOf(saved: DomainRecord, obstacle: unknown): SaveWarning {
   const { reason, remedy } = obstacleOf(obstacle);
   const unsaved = unsavedDisks(saved);
+  const parts = unsavedParts(saved).join(", ") || "the settings that keep it here";
   const says =
     unsaved.length > 0
       ? `${saved.name} is saved without its ${unsaved.length === 1 ? "disk" : "disks"} ${unsaved.join(", ")}: ${reason}`
-      : `${saved.name} cannot migrate, so its disks are saved without the settings that keep it here: ${reason}`;
+      : `${saved.name} cannot migrate, so its disks are saved without ${parts}: ${reason}`;
   return { says, ...(remedy !== undefined && { remedy }), lacksDisk: unsaved.length > 0 };
 }
 

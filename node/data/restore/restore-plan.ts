@@ -9,7 +9,12 @@ import { isSameLineage, successorId } from "../../../protocol/lineage.ts";
 import { nameOfPoint } from "../../../protocol/points/messages.ts";
 import { qcow2Names } from "../../../protocol/qcow2-names.ts";
 import { isOffState } from "../../../protocol/travelling-state.ts";
-import { unsavedDisks, unsavedWarning, withUnsavedDisks } from "../../../protocol/unsaved-disks.ts";
+import {
+  unsavedDisks,
+  unsavedParts,
+  unsavedWarning,
+  withUnsavedDisks,
+} from "../../../protocol/unsaved-disks.ts";
 import { sizeOfPath } from "../../../storage/files/path-size.ts";
 import { arrivals } from "../../../storage/metadata/journal-queries.ts";
 import type { DomainRecord, VbdRecord } from "../../../storage/metadata/records.ts";
@@ -351,7 +356,9 @@ export async function surveyed(
       await domains.fitIfPossible(await domains.disks.follow(record)),
     );
     const warning = domains.saveWarnings.get(record.id);
-    if (warning !== undefined) onFailure(warning.says);
+    // This host keeps the parts that cannot move, and puts them back. An unsaved disk has a warning of its own.
+    const isKept = unsavedParts(present).length + unsavedDisks(present).length > 0;
+    if (warning !== undefined && !isKept) onFailure(warning.says);
     return present;
   } catch (error) {
     onFailure(obstacleOf(error).reason);

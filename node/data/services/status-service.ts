@@ -91,7 +91,9 @@ export class StatusService implements StatusSide {
     const untrusted = attachment?.untrusted().find((reason) => reason !== undefined);
     const hasGuest = !isOff(state) && domains.vbds.guestFiles(id)?.isOutdated !== true;
     const replaced = hasGuest && answers ? await domains.disks.displacement(record, status) : undefined;
-    const saveWarnings = [domains.saveWarnings.get(id) ?? [], replication.warnings(record)].flat();
+    const refusal = hypervisor.manager?.resting.refusalOf(record.config);
+    const own = refusal === undefined ? domains.saveWarnings.get(id) : { ...refusal, lacksDisk: false };
+    const saveWarnings = [own ?? [], replication.warnings(record)].flat();
     const foreignPaths = domains.vbds.gate.foreignPaths(record);
     const isAsked = options.guest && answers && state !== "shutoff";
     const guest = isAsked ? await hypervisor.inspect(id).catch(() => undefined) : undefined;

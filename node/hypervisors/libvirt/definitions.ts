@@ -4,26 +4,28 @@ import { toType } from "../../../protocol/command-text.ts";
 import { messageOf } from "../../../protocol/errors.ts";
 import type { Log } from "../../system/log.ts";
 import { HypervisorError } from "../errors.ts";
-import type { DomainSpec } from "../hypervisor.ts";
+import type { DomainSpec, Refusal } from "../hypervisor.ts";
 import { refuseUndefinable } from "./accepted-definitions.ts";
 import { parseLibvirtConfig } from "./config.ts";
 import { DefinedMarks } from "./defined-marks.ts";
 import { disksOf } from "./disks.ts";
-import { wasMigrated } from "./domain-state.ts";
 import { withPaths } from "./domain-xml.ts";
 import type { EarlierStays } from "./earlier-stays.ts";
 import { firmwareOf, withNvram } from "./firmware.ts";
 import type { FirmwareStates } from "./firmware-state.ts";
+import { HeldStarts } from "./held-starts.ts";
 import { forThisHost } from "./host-parts.ts";
 import { withOwnParts } from "./immovable-parts.ts";
 import { cdsHere } from "./layers.ts";
 import type { Libvirt } from "./libvirt.ts";
-import { isRefusal, unlessRefused } from "./libvirt-error.ts";
+import { isRefusal, type LibvirtError, unlessRefused } from "./libvirt-error.ts";
 import { refuseOtherDefinition } from "./namesakes.ts";
 import { forVersion } from "./older-libvirt.ts";
 import { withOwnMedia } from "./own-media.ts";
 import { refreshPools } from "./pools.ts";
+import { withReportedHt } from "./running-cpu.ts";
 import { giveSnapshots } from "./snapshots.ts";
+import { withoutTaken } from "./taken-parts.ts";
 import { withoutVolumes, withVolumes } from "./volumes.ts";
 import { parseXml, textAt, type XmlElement } from "./xml.ts";
 
@@ -43,12 +45,16 @@ export class Definitions {
   readonly #states: FirmwareStates;
   readonly #stays: EarlierStays;
   readonly #marks: DefinedMarks;
+  readonly #held: HeldStarts;
+  /** By UUID: why libvirt has refused the last definition. */
+  readonly #refusals = new Map<string, Refusal>();
   readonly #imageFolder: string;
   readonly #root: string | undefined;
   readonly #log: Pick<Log, "warn"> | undefined;
 
   constructor({ libvirt, states, stays, elsewhere, host, root, log }: DefinitionsDeps) {
     this.#marks = new DefinedMarks(elsewhere.dataDir);
+    this.#held = new HeldStarts(elsewhere.dataDir, libvirt.socketFolder);
     this.#libvirt = libvirt;
     this.#states = states;
     this.#stays = stays;
@@ -109,7 +115,10 @@ export class Definitions {
     const isAtHome = machine === "definition" && own !== undefined;
     const placed = isAtHome ? await withOwnMedia(withOwnParts(adapted, own), own, this.#root) : adapted;
     // A guest that is being received opens its disks by their paths, so that it does not depend on a pool.
-    const xml = machine === "xml" ? withoutVolumes(placed) : await withVolumes(this.#libvirt, placed, own);
+    const xml =
+      machine === "xml"
+        ? await withReportedHt(withoutVolumes(placed), () => this.#libvirt.qemuVersion())
+        : await withVolumes(this.#libvirt, placed, own);
     await this.#states.write(config.uuid, config.state, nvram);
     return xml;
   }
@@ -122,7 +131,7 @@ export class Definitions {
     spec: DomainSpec,
   ): Promise<{ here(machine: string): string; nvram: string; own: XmlElement | undefined }> {
     const { uuid } = parseLibvirtConfig(spec.config);
-    const own = this.#stays.definitionOf(uuid, spec);
+    const { own } = await withoutTaken(this.#libvirt, this.#stays.definitionOf(uuid, spec));
     const nvram = this.#states.nvramOf(uuid, own && firmwareOf(own));
     const paths = new Map(spec.vbds.map(({ name, path = "" }) => [name, path]));
     const host = { own, root: this.#root };
@@ -139,16 +148,45 @@ export class Definitions {
    */
   async give(spec: DomainSpec, { isNew }: { isNew: boolean }): Promise<void> {
     const { uuid, autostart } = parseLibvirtConfig(spec.config);
+    // Sojourn starts or defines a VM only when no other host claims it.
+    await this.#held.allow(uuid);
     if (!isNew && (await this.notice(uuid))) return this.#refuseMigrated(spec, uuid);
     if (!isNew && (await this.#marks.has(uuid))) return this.#refuseUndefined(spec, uuid);
     // Refresh first: a disk can be a volume only if its pool lists it.
     await refreshPools(this.#libvirt, spec);
-    await this.#libvirt.define(await this.settle(spec, "definition"));
+    await this.#define(spec, uuid);
     await this.#marks.set(uuid);
     await this.#libvirt.setAutostart(uuid, autostart);
     const { here } = await this.#placeOf(spec);
     for (const reason of await giveSnapshots(this.#libvirt, spec.config, (xml) => withoutVolumes(here(xml))))
       this.#log?.warn("libvirt refused to define a snapshot of a migrated VM", { domain: spec.id, reason });
+  }
+
+  /** If libvirt refuses, offers the definition to the operator. A later call then accepts what the operator has defined. */
+  async #define(spec: DomainSpec, uuid: string): Promise<void> {
+    const xml = await this.settle(spec, "definition");
+    try {
+      await this.#libvirt.define(xml);
+    } catch (error) {
+      if (!isRefusal(error)) throw error;
+      const isMended = (await this.#marks.isOffered(uuid)) && (await this.notice(uuid));
+      if (!isMended) {
+        const path = await this.#marks.offer(uuid, xml, { keepsEdits: true });
+        const says = `libvirt refuses the definition of ${spec.name}, so it cannot boot: ${(error as LibvirtError).text}`;
+        const remedy = `remove the cause, or correct ${path} and type ${toType`virsh define ${path}`}`;
+        this.#refusals.set(uuid, { says, remedy });
+        throw new HypervisorError(
+          { code: "HYPERVISOR_PROCESS_FAILED", reason: `${says}; ${remedy}` },
+          { cause: error },
+        );
+      }
+    }
+    this.#refusals.delete(uuid);
+    await this.#marks.withdraw(uuid);
+  }
+
+  refusalOf(config: string): Refusal | undefined {
+    return this.#refusals.size === 0 ? undefined : this.#refusals.get(parseLibvirtConfig(config).uuid);
   }
 
   /** Returns true if libvirt has the VM's definition. From then on, `give` does not define the VM for a mere start. */
@@ -159,8 +197,9 @@ export class Definitions {
   }
 
   async #refuseMigrated({ name }: DomainSpec, uuid: string): Promise<void> {
-    if (!(await wasMigrated(this.#libvirt, uuid))) return;
-    const reason = `\`virsh migrate\` has moved its guest to another host, so it could run twice. ${toType`sojourn release ${name}`} forgets it here; if that guest has ended, and the disks here are the right ones, ${toType`virsh start ${uuid}`} boots them`;
+    const note = await this.#marks.migrationNote(uuid);
+    if (note === undefined) return;
+    const reason = `\`virsh migrate\` has moved its guest to another host, so it could run twice. ${toType`sojourn release ${name}`} forgets it here; if that guest has ended, and the disks here are the right ones, ${toType`rm ${note}`} lets it start`;
     throw new HypervisorError({ code: "HYPERVISOR_PROCESS_FAILED", reason });
   }
 
@@ -183,12 +222,14 @@ export class Definitions {
 
   /** Call this when Sojourn forgets the VM on this host. */
   async forget(uuid: string): Promise<void> {
+    this.#refusals.delete(uuid);
     await this.#stays.forget(uuid);
     await this.#marks.clear(uuid);
   }
 
   /** Makes libvirt forget a VM that has left this host. Throws if libvirt does not answer. */
   async take(uuid: string): Promise<void> {
+    this.#refusals.delete(uuid);
     await this.#marks.clear(uuid);
     const definition = await unlessRefused(this.#libvirt.xml(uuid, { isInactive: true }));
     if (definition === undefined) return;

@@ -11,7 +11,7 @@ import { isNoDomain } from "./libvirt-error.ts";
 /** From libvirt's `virDomainState`. */
 export const STATE = { running: 1, paused: 3, shutoff: 5, crashed: 6 } as const;
 /** From libvirt's `virDomainShutoffReason`. */
-export const SHUTOFF_REASON = { crashed: 3, migrated: 4, saved: 5 } as const;
+export const SHUTOFF_REASON = { crashed: 3, saved: 5 } as const;
 /** From libvirt's `virDomainCrashedReason`. */
 const PANICKED = 1;
 /** From libvirt's `virDomainPausedReason`. */
@@ -42,12 +42,6 @@ export async function askStatus(libvirt: Libvirt, uuid: string): Promise<DomainS
 export async function isPausedByUser(libvirt: Libvirt, uuid: string): Promise<boolean> {
   const { state, reason } = await stateOf(libvirt, uuid);
   return state === STATE.paused && reason === PAUSED_BY_USER;
-}
-
-/** True if `virsh migrate` has ended the VM's last guest here. Sojourn's own migrations destroy that guest. */
-export async function wasMigrated(libvirt: Libvirt, uuid: string): Promise<boolean> {
-  const { state, reason } = await stateOf(libvirt, uuid);
-  return state === STATE.shutoff && reason === SHUTOFF_REASON.migrated;
 }
 
 function stateOf(libvirt: Libvirt, uuid: string): ReturnType<Libvirt["state"]> {

@@ -17,6 +17,8 @@ import { makeHookFolder } from "../hook-folder.ts";
 import { guardedLines } from "../libvirt-starts.ts";
 import { marksFolder } from "../marks.ts";
 import { parseLibvirtConfig } from "./config.ts";
+import { definedFolder, MIGRATED_LINES, MIGRATION_LINES } from "./defined-marks.ts";
+import { HOLDING_LINES } from "./held-starts.ts";
 import { NOTING_LINES } from "./start-notes.ts";
 
 export const HOOK_PATH = "/etc/libvirt/hooks/qemu.d/sojourn";
@@ -210,8 +212,12 @@ export function hookText(dataDir: string, mark: string, mount?: string): string 
 # libvirt runs this before it starts a domain. No domain starts that is on another host now, and none on old copies of its
 # disks. The files in this folder name them; Sojourn's daemon writes them, and need not run.
 ${folderLine(dataDir)}
-case $2 in prepare | migrate) ;; *) exit 0 ;; esac
+defined=${shellQuoted(definedFolder(dataDir))}
+case $2 in prepare | migrate | stopped) ;; *) exit 0 ;; esac
 xml=$(cat)
+uuid=\${xml#*<uuid>}
+uuid=\${uuid%%</uuid>*}
+${MIGRATION_LINES}
 ${NOTING_LINES}
 ${readableLines(dataDir, mount)}
 ${USES_DISK}
@@ -236,5 +242,7 @@ for file in "$folder"/*-*; do
     if uses "$disk"; then echo "$disk is an old copy of a disk whose domain is on another host now" >&2; exit 1; fi
   done || exit 1
 done
-${guardedLines(dataDir)}`;
+${MIGRATED_LINES}
+${guardedLines(dataDir)}${HOLDING_LINES}
+`;
 }

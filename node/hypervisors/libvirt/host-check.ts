@@ -22,6 +22,7 @@ import { isRefusal, type LibvirtError, unlessRefused } from "./libvirt-error.ts"
 import { refuseNamesakes } from "./namesakes.ts";
 import { runningXml, tscDifferences } from "./running-cpu.ts";
 import { snapshotLacks } from "./snapshots.ts";
+import { withoutTaken } from "./taken-parts.ts";
 import { attributeAt, changedAt, elementsAt, parseXml, textAt, writeXml, type XmlElement } from "./xml.ts";
 
 /** `root`: the folder under which the host's paths are looked up; `/` except in tests. */
@@ -255,7 +256,8 @@ export async function differencesHere(
   }
   for (const lack of resourceLacks(needs, host.root))
     differences.push({ text: `it lacks ${lack}`, isFatal: true });
-  const changes = changesHere(element, { own: host.stays.definitionOf(uuid), root: host.root });
+  const { own, notes } = await withoutTaken(host.libvirt, host.stays.definitionOf(uuid));
+  const changes = [...notes, ...changesHere(element, { own, root: host.root })];
   return [...differences, ...changes.map((text) => ({ text, isFatal: false }))];
 }
 

@@ -3,8 +3,18 @@
  * replicas get the rest. The parts stay with the VM's host, and a VM that is restored there has them again.
  */
 
+import { disksOf } from "./disks.ts";
 import { obstaclesOf } from "./domain-xml.ts";
-import { changedAt, elementsAt, parseXml, treeOf, writeXml, type XmlElement, type XmlTree } from "./xml.ts";
+import {
+  attributeAt,
+  changedAt,
+  elementsAt,
+  parseXml,
+  treeOf,
+  writeXml,
+  type XmlElement,
+  type XmlTree,
+} from "./xml.ts";
 
 /** `parent`: `devices`, `os`, or nothing for an element of the machine itself. */
 export type Part = { parent: readonly string[]; element: XmlElement };
@@ -40,17 +50,40 @@ export function countOf(domain: XmlTree, { parent, element }: Part): number {
   return elementsAt(domain, ...parent, element.name).length;
 }
 
-/**
- * Adds the parts that cannot move of `own`, which this host's libvirt has printed. Disks are not among them: the VM's
- * records say which it has.
- */
+/** Names the parts of `domain` that `saved` lacks, for people. Disks have a note of their own. */
+export function partsLacking(saved: XmlTree, domain: XmlElement): string[] {
+  return immovableParts(domain)
+    .filter((part) => part.element.name !== "disk" && countOf(saved, part) < countOf(domain, part))
+    .map(({ element }) => nameOf(element));
+}
+
+function nameOf(element: XmlElement): string {
+  const kind = attributeAt(element, "type");
+  if (element.name === "filesystem")
+    return `the shared folder ${attributeAt(element, "dir", "target")}`.trim();
+  if (element.name === "interface")
+    return `the network card ${attributeAt(element, "address", "mac")}`.trim();
+  if (element.name !== "hostdev") return `<${element.name}>`;
+  const ids = ["vendor", "product"].flatMap((name) => attributeAt(element, "id", "source", name) || []);
+  const address = Object.values(elementsAt(element, "source", "address")[0]?.attributes ?? {});
+  const place = (ids.length > 0 ? ids : address).join(":").replaceAll("0x", "");
+  return ["the host device", kind, place].filter((word) => word !== "").join(" ");
+}
+
+/** Adds the parts that cannot move of `own`, which this host's libvirt has printed. */
 export function withOwnParts(xml: string, own: XmlElement): string {
-  const parts = immovableParts(own).filter(({ element }) => element.name !== "disk");
+  const parts = immovableParts(own);
   if (parts.length === 0) return xml;
   const rest = withoutParts(own, parts);
   const domain = parseXml(xml);
   // The machine may have a form of the part that can move, as from before an edit.
-  const lacking = parts.filter((part) => countOf(domain, part) <= countOf(rest, part));
+  const targets = elementsAt(domain, "devices", "disk").map((disk) => attributeAt(disk, "dev", "target"));
+  const unsaved = disksOf(own).flatMap(({ name, element }) => (targets.includes(name) ? [] : element));
+  const lacking = parts.filter((part) =>
+    part.element.name === "disk"
+      ? unsaved.includes(part.element)
+      : countOf(domain, part) <= countOf(rest, part),
+  );
   const taken = elementsAt(domain, "devices").flatMap(({ children }) => children.flatMap(placesOf));
   const added = lacking.reduce<XmlTree>((tree, { parent, element }) => {
     // libvirt chooses another address if the machine has given this one away.

@@ -1,5 +1,8 @@
 /** Detects changes made with `virsh` during a migration. The destination would miss them. */
 
+import { watch } from "node:fs";
+import { join } from "node:path";
+import { quietly } from "../../../protocol/errors.ts";
 import { HypervisorError } from "../errors.ts";
 import { parseLibvirtConfig } from "./config.ts";
 import { disksOf } from "./disks.ts";
@@ -40,6 +43,23 @@ export async function refuseLateChanges(libvirt: Libvirt, config: string, root?:
   if (state !== STATE.shutoff) refuseOther("settings", [liveSettingsIn(xml)], [liveSettingsIn(now)]);
 }
 
+/**
+ * Implements `ManagedMachines.watchEdits`. libvirt has no event for most edits, but it stores each of them in a file that is
+ * named after the VM, before it answers the user.
+ */
+export function watchEdits(config: string, edited: (error: Error) => void, root = "/"): () => void {
+  const name = textAt(parseXml(parseLibvirtConfig(config).definition), "name");
+  const watchers = ["etc/libvirt/qemu", "etc/libvirt/qemu/autostart"].map((folder) => {
+    // Ignore the error: libvirt makes the folder for autostart only when it needs it.
+    const watcher = quietly(() => watch(join(root, folder), { persistent: false }));
+    watcher?.on("error", () => watcher.close());
+    return watcher?.on("change", (_, changed) => changed === `${name}.xml` && edited(changeOf("settings")));
+  });
+  return () => {
+    for (const watcher of watchers) watcher?.close();
+  };
+}
+
 /** Returns the XML without comments and layout. */
 function normal(xml: string): string {
   return writeXml(parseXml(xml));
@@ -61,7 +81,10 @@ function liveSettingsIn(xml: string): string {
 }
 
 function refuseOther<T>(what: string, before: readonly T[], now: readonly T[]): void {
-  if (before.length === now.length && before.every((each) => now.includes(each))) return;
+  if (before.length !== now.length || !before.every((each) => now.includes(each))) throw changeOf(what);
+}
+
+function changeOf(what: string): HypervisorError {
   const reason = `its ${what} were changed in libvirt during the migration`;
-  throw new HypervisorError({ code: "HYPERVISOR_IMMOVABLE", reason, remedy: "run the migration again" });
+  return new HypervisorError({ code: "HYPERVISOR_IMMOVABLE", reason, remedy: "run the migration again" });
 }

@@ -5,7 +5,12 @@
 
 import { toType } from "../../../protocol/command-text.ts";
 import { diskLayersOf, layersOf, withLayers } from "../../../protocol/layers.ts";
-import { unsavedDisks, withUnsavedDisks } from "../../../protocol/unsaved-disks.ts";
+import {
+  unsavedDisks,
+  unsavedParts,
+  withUnsavedDisks,
+  withUnsavedParts,
+} from "../../../protocol/unsaved-disks.ts";
 import { readChain } from "../backing-chain.ts";
 import { HypervisorError } from "../errors.ts";
 import type { ManagedDisk, ManagedMachines, RecordedMachine } from "../managed-machines.ts";
@@ -18,7 +23,8 @@ import { refuseExternalSnapshot } from "./external-snapshots.ts";
 import { firmwareOf } from "./firmware.ts";
 import type { FirmwareStates } from "./firmware-state.ts";
 import { forOtherHosts } from "./host-parts.ts";
-import { countOf, immovableParts, withoutParts } from "./immovable-parts.ts";
+import { countOf, immovableParts, partsLacking, withoutParts } from "./immovable-parts.ts";
+import { watchEdits } from "./late-changes.ts";
 import { listedChains, readableCd } from "./layers.ts";
 import type { Libvirt } from "./libvirt.ts";
 import { unlessRefused } from "./libvirt-error.ts";
@@ -113,7 +119,8 @@ export class LibvirtMachines implements ManagedMachines {
     };
     const names = machines.flatMap(disksOf).map(({ name }) => name);
     const unsaved = names.filter((name) => disks.every((disk) => disk.name !== name));
-    return withUnsavedDisks(JSON.stringify(config), unsaved);
+    const parts = partsLacking(parseXml(definition), parseXml(forOtherHosts(next, this.#deps.root)));
+    return withUnsavedDisks(withUnsavedParts(JSON.stringify(config), parts), unsaved);
   }
 
   /**
@@ -134,6 +141,10 @@ export class LibvirtMachines implements ManagedMachines {
     return withoutLostCds(withDisks(last, disks));
   }
 
+  watchEdits(config: string, edited: (error: Error) => void): () => void {
+    return watchEdits(config, edited, this.#deps.root);
+  }
+
   withPresentDisks(earlier: string, present: string): string {
     const { xml, definition, media } = parseLibvirtConfig(earlier);
     const { snapshots: _snapshots, media: _media, ...now } = parseLibvirtConfig(present);
@@ -141,7 +152,8 @@ export class LibvirtMachines implements ManagedMachines {
     const config = { ...now, xml: withDisks(xml, disks), definition: withDisks(definition, disks), media };
     const cds = layersOf({ config: earlier }).filter((layer) => "file" in layer);
     const layered = withLayers(JSON.stringify(config), [...diskLayersOf({ config: present }), ...cds]);
-    return withUnsavedDisks(layered, unsavedDisks({ config: present }));
+    const noted = withUnsavedParts(layered, unsavedParts({ config: present }));
+    return withUnsavedDisks(noted, unsavedDisks({ config: present }));
   }
 }
 

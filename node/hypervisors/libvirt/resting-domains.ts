@@ -4,7 +4,7 @@
  */
 
 import type { DomainFolder } from "../domain-folder.ts";
-import type { DomainSpec, RestingDomains } from "../hypervisor.ts";
+import type { DomainSpec, Refusal, RestingDomains } from "../hypervisor.ts";
 import { bootedFile, pathsOf } from "./arrivals.ts";
 import { parseLibvirtConfig } from "./config.ts";
 import type { Definitions } from "./definitions.ts";
@@ -50,6 +50,10 @@ export class LibvirtRestingDomains implements RestingDomains {
 
   refuseUndefinable(config: string): Promise<void> {
     return this.#deps.definitions.refuseUndefinable(config);
+  }
+
+  refusalOf(config: string): Refusal | undefined {
+    return this.#deps.definitions.refusalOf(config);
   }
 
   keepHostSettings(spec: DomainSpec): Promise<void> {

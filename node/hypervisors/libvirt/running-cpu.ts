@@ -2,8 +2,8 @@
 
 import type { HostDifference } from "../../ipc/data-side.ts";
 import type { LibvirtDomain } from "./domain-xml.ts";
-import type { Libvirt } from "./libvirt.ts";
-import { elementsAt, parseXml, replaced } from "./xml.ts";
+import type { Libvirt, Version } from "./libvirt.ts";
+import { changedAt, elementsAt, parseXml, replaced, treeOf, writeXml } from "./xml.ts";
 
 /** KVM and libvirt accept a TSC frequency that differs from the host's by this share, even without scaling. */
 const TSC_TOLERANCE = 250e-6;
@@ -26,6 +26,28 @@ export async function runningXml(
   return element === undefined
     ? xml.replace(/<\/domain>\s*$/, (end) => by + end)
     : replaced(xml, [{ element, by }]);
+}
+
+/**
+ * A guest with several cores or threads in a socket always sees the feature `ht`, but QEMU reports it only from version 10 on.
+ * Returns the running machine as this host's QEMU would report it. Otherwise libvirt finds the feature extra, or missing.
+ */
+export async function withReportedHt(xml: string, qemuVersion: () => Promise<Version>): Promise<string> {
+  const domain = parseXml(xml);
+  const [cpu] = elementsAt(domain, "cpu");
+  const { dies, cores, threads } = elementsAt(domain, "cpu", "topology")[0]?.attributes ?? {};
+  const isX86 = /^(?:x86_64|i686)$/.test(elementsAt(domain, "os", "type")[0]?.attributes.arch ?? "");
+  if (
+    cpu?.attributes.check !== "full" ||
+    !isX86 ||
+    ![dies, cores, threads].some((count) => Number(count) > 1)
+  )
+    return xml;
+  const others = cpu.children.filter(
+    ({ name, attributes }) => name !== "feature" || attributes.name !== "ht",
+  );
+  const ht = (await qemuVersion()).major < 10 ? [] : [treeOf("feature", { policy: "require", name: "ht" })];
+  return writeXml(changedAt(domain, ["cpu"], () => treeOf("cpu", cpu.attributes, [...others, ...ht])));
 }
 
 /** Reports a fixed TSC frequency that this host can neither match nor scale to. libvirt would not start the VM. */

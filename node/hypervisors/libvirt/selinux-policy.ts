@@ -10,6 +10,7 @@ import { selinuxMode } from "../../system/selinux.ts";
 import { immovable } from "../errors.ts";
 import { HOOK_FOLDER_TYPE } from "../hook-folder.ts";
 import { marksFolder } from "../marks.ts";
+import { definedFolder } from "./defined-marks.ts";
 import { elsewhereFolder, HOOK_PATH } from "./elsewhere.ts";
 
 export const POLICY_NAME = "sojourn";
@@ -25,7 +26,7 @@ const TOOL_TYPES = ["lvm_t", "ifconfig_t", "iptables_t", "virsh_t", "fsadm_t", "
 
 /** Returns the folders that the hook reads. SELinux knows a folder only by its path without links. */
 export function hookFolders(dataDir: string): string[] {
-  return [elsewhereFolder(dataDir), marksFolder(dataDir)].map(withoutLinks);
+  return [elsewhereFolder(dataDir), marksFolder(dataDir), definedFolder(dataDir)].map(withoutLinks);
 }
 
 /** Returns the module in CIL, which `semodule` loads without a compiler. */

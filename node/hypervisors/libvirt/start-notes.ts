@@ -11,19 +11,22 @@ import { join } from "node:path";
 
 const FOLDER = "sojourn-starts";
 
-/** The hook's lines, which need the VM's XML in `xml`. They never fail: without a note, the disks are compared. */
+/** The hook's lines, which need `xml` and `uuid`. They never fail: without a note, the disks are compared. */
 export const NOTING_LINES = `[ "$2" != prepare ] || (
-  uuid=\${xml#*<uuid>}
   [ -d /run/libvirt/${FOLDER} ] || mkdir -m 700 /run/libvirt/${FOLDER} || exit
   printf '%s\\n' "$xml" | sed -n "s/.*<source file='\\([^']*\\)'.*/\\1/p" | while read -r disk; do
     stat -L -c '%i %.9Z' -- "$disk"
-  done >"/run/libvirt/${FOLDER}/\${uuid%%</uuid>*}"
+  done >"/run/libvirt/${FOLDER}/$uuid"
 ) >/dev/null 2>&1`;
+
+export function startsFolder(socketFolder: string): string {
+  return join(socketFolder, FOLDER);
+}
 
 /** Returns the ctimes in nanoseconds, by inode, that the VM's files had before its last start. */
 export async function ctimesBeforeStart(socketFolder: string, uuid: string): Promise<Map<string, string>> {
   // Without a note, a file with another ctime counts as written.
-  const text = await readFile(join(socketFolder, FOLDER, uuid), "utf8").catch(() => "");
+  const text = await readFile(join(startsFolder(socketFolder), uuid), "utf8").catch(() => "");
   return new Map(
     [...text.matchAll(/^(\d+) (\d+)\.(\d{9})$/gm)].map(([, inode, s, ns]) => [inode!, `${s}${ns}`]),
   );

@@ -4,14 +4,20 @@ import { messageOf } from "../../../../protocol/errors.ts";
 import { hangingAmong } from "../../../../storage/files/hanging-disks.ts";
 import type { DomainRecord } from "../../../../storage/metadata/records.ts";
 import { type Hypervisor, isOff, type Manager } from "../../../hypervisors/hypervisor.ts";
+import { HeldStarts } from "../../../hypervisors/libvirt/held-starts.ts";
 import { hangingDiskOf } from "../disks/answering-disks.ts";
 import { displacementsLater } from "../disks/guest-files.ts";
+import { Autostarts, type AutostartsDeps } from "./autostarts.ts";
 import { type GuestEndDeps, noteEnd } from "./guest-end.ts";
 import { isInLine } from "./present-guest.ts";
 
 export type GuestStartDeps = Omit<GuestEndDeps, "migrations"> & {
   hypervisors: ReadonlyMap<string, Pick<Hypervisor, "manager">>;
   migrations: Pick<GuestEndDeps["migrations"], "outgoing" | "incoming">;
+};
+
+type HostDeps = Pick<AutostartsDeps, "control"> & {
+  config: { dataDir: string; libvirt: { socketFolder: string } };
 };
 
 /**
@@ -22,14 +28,17 @@ const POLL_EVERY_MS = 30_000;
 
 export class GuestStarts {
   readonly #deps: GuestStartDeps & GuestEndDeps;
+  readonly #autostarts: Autostarts;
   readonly #watched = new Set<Manager>();
   readonly #stopped = new AbortController();
   /** The VMs that the regular check is looking at. */
   readonly #polled = new Set<string>();
   #timer: NodeJS.Timeout | undefined;
 
-  constructor(deps: GuestStartDeps & GuestEndDeps) {
+  constructor(deps: GuestStartDeps & GuestEndDeps & HostDeps) {
+    const { dataDir, libvirt } = deps.config;
     this.#deps = deps;
+    this.#autostarts = new Autostarts({ ...deps, held: new HeldStarts(dataDir, libvirt.socketFolder) });
   }
 
   /** Starts watching. Call this after the running guests' disks are open and migrations have resumed. */
@@ -41,15 +50,13 @@ export class GuestStarts {
   stop(): void {
     clearInterval(this.#timer);
     this.#stopped.abort();
+    this.#autostarts.stop();
   }
 
   /** Call this when a VM's record has changed. We subscribe to libvirt's events only once it manages one of our VMs. */
   changed(id: string): void {
     const { hypervisors, metadata } = this.#deps;
-    const areWatched = [...hypervisors.values()].every(
-      ({ manager }) => !manager || this.#watched.has(manager),
-    );
-    if (this.#timer === undefined || areWatched) return;
+    if (this.#timer === undefined || [...hypervisors.values()].every(({ manager }) => !manager)) return;
     metadata.domains.get(id).then(
       (record) => record && this.#watch(record),
       // The metadata has been closed, because the daemon stops.
@@ -57,9 +64,11 @@ export class GuestStarts {
     );
   }
 
-  #watch({ hypervisor: kind }: DomainRecord): void {
+  #watch({ id: domain, hypervisor: kind }: DomainRecord): void {
     const manager = this.#deps.hypervisors.get(kind)?.manager;
-    if (manager === undefined || this.#watched.has(manager)) return;
+    if (manager === undefined) return;
+    void this.#autostarts.look(domain);
+    if (this.#watched.has(manager)) return;
     this.#watched.add(manager);
     const changed = async (uuid?: string): Promise<void> => {
       for (const { id, hypervisor, config } of await this.#own()) {

@@ -74,6 +74,7 @@ export class MemoryCopy {
   /** The number of the attempt to freeze the VM that is in progress; -1 if there is none. */
   #freezeAttempt = -1;
   #isFreezeAsked = false;
+  #stopWatchingEdits: (() => void) | undefined;
   readonly #preFreeze: PreFreeze;
   readonly #flushAhead: FlushAhead;
   #standstill!: Standstill;
@@ -312,6 +313,19 @@ export class MemoryCopy {
     await deps.hypervisor.manager?.refuseLateChanges(unpacked(context.domain).domain.config);
   }
 
+  /** From the last comparison of the settings until the handover, any edit makes the VM stay. */
+  #watchEdits(): void {
+    const { context, deps, machine } = this.#run;
+    const edited = (error: Error): void =>
+      machine.later(
+        () => Promise.reject(error),
+        () => isBeforeHandover(machine.state),
+      );
+    this.#stopWatchingEdits?.();
+    const { config } = unpacked(context.domain).domain;
+    this.#stopWatchingEdits = deps.hypervisor.manager?.machines.watchEdits(config, edited);
+  }
+
   /** Opens the connection for the memory, and sends the stream from `offset` on. */
   async connect(attempt: number, offset: number): Promise<undefined> {
     const { session } = this.#link;
@@ -387,6 +401,7 @@ export class MemoryCopy {
     const stream = this.#stream;
     this.#stream = undefined;
     this.#wantedAttempt = undefined;
+    this.#stopWatchingEdits?.();
     this.#freezeAttempt = -1;
     this.#isFreezeAsked = false;
     stream?.relay.stop();
@@ -408,6 +423,7 @@ export class MemoryCopy {
       const flushed = Promise.race([this.#flushAhead.once(), wait(FLUSH_PATIENCE_MS, stopping)]);
       // Do not wait for the link to drain if the guest is busy: it would only write more meanwhile.
       const drained = stream?.judge.isUrgent ? undefined : stream?.relay.narrow(stopping);
+      this.#watchEdits();
       await Promise.all([drained, flushed, deps.lendLease?.(), this.#refuseLateChanges()]);
       if (!isWanted() || stream === undefined) return undefined;
       await untilAborted(stream.judge.beforeFreeze(), stopping);
@@ -474,6 +490,7 @@ export class MemoryCopy {
     const stream = this.#stream;
     this.#stream = undefined;
     stream?.relay.stop();
+    this.#stopWatchingEdits?.();
     this.#tags.end();
     deps.keptMemory.left(context.domain.id);
     try {

@@ -43,3 +43,12 @@ test("on a host without libvirt, the message says where to type the command", as
     /^libvirt does not run on this host.*type this on the host where libvirt runs the VM/,
   );
 });
+
+test("a disk that Sojourn cannot save does not keep a domain from being registered", async () => {
+  const disk = `<disk type='network' device='disk'><source protocol='rbd' name='a/b'/><target dev='vdz'/></disk>`;
+  host.put("answers/list", host.answer("list").split("\n")[0]!);
+  host.put("answers/dumpxml", host.answer("dumpxml--migratable"));
+  const { vbds } = await readLibvirtDomain("web", undefined, host.libvirt);
+  host.change("dumpxml", (xml) => xml.replace("</devices>", `${disk}$&`));
+  expect(await readLibvirtDomain("web", undefined, host.libvirt)).toMatchObject({ vbds });
+});

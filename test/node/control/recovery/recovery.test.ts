@@ -12,6 +12,7 @@ import { NO_LOG } from "../../../../node/system/log.ts";
 import { custodyCrypto } from "../../../../node/transport/certificates.ts";
 import type { Placement } from "../../../../protocol/placement.ts";
 import type { Testimony } from "../../../../protocol/recovery.ts";
+import { withUnsavedParts } from "../../../../protocol/unsaved-disks.ts";
 import { MemoryMetadata } from "../../../storage/metadata/memory-metadata.ts";
 
 const nothing = { claim: undefined, outgoing: undefined, incoming: undefined, replica: undefined };
@@ -38,10 +39,11 @@ let recovery: Recovery;
 let metadata: MemoryMetadata;
 /** This host's own record of a later generation than its journal has. */
 let later: Placement | undefined;
+let config: string;
 
 beforeEach(async () => {
   [theirs, copyOfC, placed, did, aliveFor] = [undefined, undefined, [], [], 0];
-  later = undefined;
+  [later, config] = [undefined, "{}"];
   [points, published, earlier] = [{}, [], []];
   metadata = new MemoryMetadata();
   const vbds = { vbds: [], memoryBytes: 1, config: "{}", hypervisor: "wasm", createdAt: 0 };
@@ -53,7 +55,7 @@ beforeEach(async () => {
   let nowMs = 0;
   const data = {
     recovery: {
-      find: async () => ({ id: "d", name: "web", description: { id: "d", name: "web", ...vbds } }),
+      find: async () => ({ id: "d", name: "web", description: { id: "d", name: "web", ...vbds, config } }),
       testify: async () => mine,
       checkReplica: async () => undefined,
       pointsObstacle: async () => undefined,
@@ -142,6 +144,13 @@ describe("if a domain was handed over to a host that does not answer", () => {
     expect(did).toEqual([]);
     await recovery.recover("web", { adopt: { ...word, althoughAlive: true } });
     expect(did).toEqual(["adopted above 0"]);
+  });
+
+  test("the parts that a replica lacks are named before its adoption", async () => {
+    config = withUnsavedParts(JSON.stringify({ xml: "<domain/>" }), ["the shared folder media"]);
+    expect((await recovery.recover("web", {})).advice).toMatch(
+      /--adopt.*The replica lacks the shared folder media/,
+    );
   });
 
   test("a domain is not adopted from an older copy than another host has, unless with `--although-older`", async () => {

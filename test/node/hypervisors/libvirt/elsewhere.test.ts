@@ -5,7 +5,9 @@ import { chmodSync, mkdirSync, mkdtempSync, rmSync, symlinkSync, writeFileSync }
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { afterEach, beforeEach, describe, expect, it, vi } from "vitest";
+import { DefinedMarks } from "../../../../node/hypervisors/libvirt/defined-marks.ts";
 import { Elsewhere, elsewhereFolder, hookText } from "../../../../node/hypervisors/libvirt/elsewhere.ts";
+import { HeldStarts } from "../../../../node/hypervisors/libvirt/held-starts.ts";
 import { withPermit } from "../../../../node/hypervisors/libvirt-starts.ts";
 import { marksFolder, removeMark, writeMark } from "../../../../node/hypervisors/marks.ts";
 
@@ -99,6 +101,43 @@ describe("libvirt's hook", () => {
     expect(start(UUID, DISK)).toBe("");
     await elsewhere.isHere(UUID);
     await removeMark(folder, OTHER);
+    expect(start(UUID, DISK)).toBe("");
+  });
+
+  it("holds a domain with a copy back after a boot, and notes that its start is wanted", async () => {
+    const held = new HeldStarts(folder, join(folder, "run"));
+    await new DefinedMarks(folder).set(UUID);
+    await held.holdAfterBoot(UUID);
+    expect([start(UUID, DISK), held.isWanted(UUID)]).toEqual(["", false]);
+    rmSync(join(folder, "run"), { recursive: true });
+    expect(start(OTHER, DISK)).toBe("");
+    expect(start(UUID, DISK)).toContain("may have adopted vm");
+    expect(held.isWanted(UUID)).toBe(true);
+    await held.allow(UUID);
+    expect([start(UUID, DISK), held.isWanted(UUID)]).toEqual(["", false]);
+  });
+
+  it("refuses a registered domain after `virsh migrate`, until that has brought it back", async () => {
+    const run = join(folder, "run");
+    const text = hookText(folder, "a mark").replaceAll('"/run/libvirt/qemu', `"${run}`);
+    writeFileSync(join(folder, "hook"), text);
+    mkdirSync(run);
+    const endsIn = (job: string): void => {
+      writeFileSync(join(run, "vm.xml"), `<job type='none' ${job}/>`);
+      expect(start(UUID, DISK, "stopped")).toBe("");
+    };
+    endsIn("async='migration out' phase='confirm3'");
+    expect(start(UUID, DISK)).toBe("");
+    await new DefinedMarks(folder).set(UUID);
+    endsIn("async='migration out' phase='perform3'");
+    expect(start(UUID, DISK)).toBe("");
+    endsIn("async='migration out' phase='confirm3'");
+    expect(start(UUID, DISK)).toContain("`virsh migrate` has moved vm");
+    expect(start(UUID, DISK, "migrate") + start(UUID, DISK)).toBe("");
+    endsIn("async='migration in' phase='prepare'");
+    expect(start(UUID, DISK)).toContain("`sojourn release vm`");
+    expect(start(UUID, DISK, "migrate") + start(UUID, DISK)).toBe("");
+    endsIn("async='none'");
     expect(start(UUID, DISK)).toBe("");
   });
 

@@ -9,6 +9,7 @@ import { withoutSecrets } from "../../../../node/api/domains/without-secrets.ts"
 import { DomainFolder } from "../../../../node/hypervisors/domain-folder.ts";
 import type { DomainSpec } from "../../../../node/hypervisors/hypervisor.ts";
 import { Arrivals } from "../../../../node/hypervisors/libvirt/arrivals.ts";
+import { definedFolder } from "../../../../node/hypervisors/libvirt/defined-marks.ts";
 import { Definitions } from "../../../../node/hypervisors/libvirt/definitions.ts";
 import { readDomain } from "../../../../node/hypervisors/libvirt/domain-xml.ts";
 import { Elsewhere, elsewhereFolder } from "../../../../node/hypervisors/libvirt/elsewhere.ts";
@@ -16,9 +17,10 @@ import { differencesHere, needsOf, tryHere } from "../../../../node/hypervisors/
 import { refuseLateChanges } from "../../../../node/hypervisors/libvirt/late-changes.ts";
 import { LibvirtRestingDomains } from "../../../../node/hypervisors/libvirt/resting-domains.ts";
 import { surveyed } from "../../../../node/hypervisors/libvirt/survey.ts";
+import * as xdr from "../../../../node/hypervisors/libvirt/xdr.ts";
 import { layerName } from "../../../../protocol/layers.ts";
 import { cd, RecordedHost, VERSIONS } from "./recorded-host.ts";
-import { hyper } from "./stand-in-libvirt.ts";
+import { domainRef, hyper } from "./stand-in-libvirt.ts";
 
 const NVRAM = "/var/lib/libvirt/qemu/nvram/web_VARS.fd";
 const LOADER = "/usr/share/OVMF/OVMF_CODE_4M.fd";
@@ -372,11 +374,64 @@ describe("a domain beside virsh", () => {
     const vm = { ...spec, config: await survey() };
     const start = () => definitionsOf(here).give(vm, { isNew: false });
     await start();
-    here.put("answers/domstate", "shut off (migrated)");
+    writeFileSync(join(definedFolder(here.elsewhere.dataDir), `${uuid}.migrated`), "");
     await expect(start()).rejects.toThrow("could run twice");
     here.fail("dominfo", "Domain nicht gefunden", 42);
     await expect(start()).rejects.toThrow("libvirt no longer has this VM");
   });
+
+  it("says why libvirt refuses its definition, and accepts the one that the operator has corrected", async () => {
+    const vm = { ...spec, config: await survey() };
+    const definitions = definitionsOf(there);
+    const give = () => definitions.give(vm, { isNew: true });
+    there.fail("define", "unsupported configuration");
+    there.fail("dominfo", "Domain nicht gefunden", 42);
+    await expect(give()).rejects.toThrow("unsupported configuration");
+    const path = /virsh define ([^`]+)/.exec(definitions.refusalOf(vm.config)!.remedy)![1]!;
+    expect(readFileSync(path, "utf8")).toContain(uuid);
+    writeFileSync(path, "corrected");
+    await expect(give()).rejects.toThrow(path);
+    expect(readFileSync(path, "utf8")).toBe("corrected");
+    there.recover("dominfo");
+    await give();
+    expect([definitions.refusalOf(vm.config), existsSync(path)]).toEqual([undefined, false]);
+  });
+
+  it("gets a free port for its screen if another VM has taken the one that it had here", async () => {
+    const withPort = (xml: string) =>
+      xml.replace(/(<graphics type='\w+')[^>]*/, "$1 port='5907' autoport='no'");
+    here.change("dumpxml--inactive", withPort);
+    const vm = { ...spec, config: await survey() };
+    const needs = await needsOf(here, uuid);
+    const screen = async () => /<graphics[^>]*/.exec(await definitionsOf(here).settle(vm, "xml"))![0];
+    expect(await screen()).toContain("5907");
+    const other = { uuid: uuid.replace(/^.{8}/, "00000000"), name: "db", id: 4 };
+    here.server.handlers.CONNECT_LIST_ALL_DOMAINS = () => [xdr.int(1), domainRef(other), xdr.int(1)];
+    expect(await screen()).not.toContain("5907");
+    expect(JSON.stringify(await differencesHere(here, vm.config, needs))).toContain(
+      "db has taken its port 5907",
+    );
+  });
+
+  it.each([
+    [9, "require", 2, []],
+    [10, "disable", 2, ["require"]],
+    [10, "disable", 1, ["disable"]],
+  ])(
+    "arrives with the feature ht as QEMU %i reports it (%s, %i cores)",
+    async (major, policy, cores, wanted) => {
+      const cpu = `<cpu mode='custom' check='full'><model>qemu64</model><topology sockets='1' cores='${cores}' threads='1'/>
+      <feature policy='${policy}' name='ht'/></cpu>`;
+      const settings = JSON.parse(await survey());
+      const xml = settings.xml.replace(/<cpu\b(?:[^>]*\/>|.*?<\/cpu>)/s, cpu);
+      there.server.handlers.CONNECT_GET_VERSION = () => [hyper(major * 1e6)];
+      const machine = await definitionsOf(there).settle(
+        { ...spec, config: JSON.stringify({ ...settings, xml }) },
+        "xml",
+      );
+      expect([...machine.matchAll(/policy='(\w+)' name='ht'/g)].map((match) => match[1])).toEqual(wanted);
+    },
+  );
 
   it("keeps its host's settings when a restore replaces its disks", async () => {
     here.change("dumpxml--inactive", (xml) => xml.replace("</domain>", `${AS_ROOT}$&`));

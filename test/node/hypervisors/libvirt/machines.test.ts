@@ -1,9 +1,9 @@
 /** Tests the settings with which a libvirt VM is saved while it cannot move. */
 
-import { mkdtempSync, rmSync } from "node:fs";
+import { mkdtempSync, renameSync, rmSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
-import { afterEach, beforeEach, expect, it } from "vitest";
+import { afterEach, beforeEach, expect, it, onTestFinished } from "vitest";
 import type { DomainSpec } from "../../../../node/hypervisors/hypervisor.ts";
 import { parseLibvirtConfig } from "../../../../node/hypervisors/libvirt/config.ts";
 import { Definitions } from "../../../../node/hypervisors/libvirt/definitions.ts";
@@ -11,7 +11,7 @@ import { readDomain } from "../../../../node/hypervisors/libvirt/domain-xml.ts";
 import { LibvirtMachines } from "../../../../node/hypervisors/libvirt/machines.ts";
 import { surveyed } from "../../../../node/hypervisors/libvirt/survey.ts";
 import type { RecordedMachine } from "../../../../node/hypervisors/managed-machines.ts";
-import { unsavedDisks } from "../../../../protocol/unsaved-disks.ts";
+import { unsavedDisks, unsavedWarning } from "../../../../protocol/unsaved-disks.ts";
 import { RecordedHost } from "./recorded-host.ts";
 
 const DISK = `<disk type='file' device='disk'><driver name='qemu' type='raw'/><source file='/more.raw'/>
@@ -72,6 +72,40 @@ it("saves the present XML without a host device or a shared folder, which a rest
   );
   expect(restored).toMatch(/<hostdev\/>.*<source dir='\/srv'\/>/s);
   expect(restored.split(address)).toHaveLength(2);
+});
+
+it("names the parts that are left out to each reader, until the VM no longer has them", async () => {
+  const parts = `<hostdev type='usb'><source><vendor id='0x1234'/><product id='0xbeef'/></source></hostdev>
+    <filesystem type='mount'><source dir='/srv'/><target dir='me--dia'/></filesystem>`;
+  edit("</devices>", `${parts}$&`);
+  const config = await machines.settingsToSave(vm);
+  for (const settings of [config, machines.withPresentDisks(vm.config, config)])
+    expect(unsavedWarning("it", { config: settings })).toMatch(
+      /^it lacks the host device usb 1234:beef, the shared folder me-_dia, which/,
+    );
+  vm = { ...vm, config };
+  await saved();
+  edit(parts, "");
+  expect(unsavedWarning("it", { config: await machines.settingsToSave(vm) })).toBeUndefined();
+});
+
+it("saves a new VM without its shared disk, which stays attached after a restore on this host", async () => {
+  edit("</devices>", `${DISK.replace("<serial>", "<shareable/>$&")}$&`);
+  vm = { ...vm, config: JSON.stringify({ uuid: parseLibvirtConfig(vm.config).uuid }) };
+  await saved();
+  const config = await machines.settingsToSave(vm);
+  expect(unsavedDisks({ config })).toEqual(["vdz"]);
+  const restored = new Definitions({ ...host, host }).settle({ ...vm, config } as DomainSpec, "definition");
+  expect(await restored).toMatch(/more\.raw.*<shareable\/>/s);
+});
+
+it("notices at once that libvirt stores an edit of this VM", async () => {
+  host.put("etc/libvirt/qemu/other.xml", "");
+  const errors: string[] = [];
+  onTestFinished(machines.watchEdits(vm.config, ({ message }) => errors.push(message)));
+  host.put("etc/libvirt/qemu/other.xml", "edited");
+  renameSync(host.put("etc/libvirt/qemu/web.xml.new", ""), join(host.root, "etc/libvirt/qemu/web.xml"));
+  await expect.poll(() => errors).toEqual([expect.stringContaining("its settings were changed")]);
 });
 
 it("saves the last XML if a card can no longer move, and adds a new disk without its boot order", async () => {

@@ -70,7 +70,11 @@ test("a domain that another program has started is recorded as running, and one 
 });
 
 test("a start and an end are recorded on the manager's event, without the regular check", async () => {
-  const starts = new GuestStarts(deps);
+  const starts = new GuestStarts({
+    ...deps,
+    control: { mayRun: async () => [] },
+    config: { dataDir: folder, libvirt: { socketFolder: folder } },
+  });
   vi.useFakeTimers({ toFake: ["setInterval"] });
   starts.start();
   vi.useRealTimers();
