@@ -1,6 +1,6 @@
 /**
  * QEMU can crash if it lists its block nodes just when a block job ends, because the job deletes its filter node meanwhile.
- * Sojourn starts no such job, but `virsh blockpull` and other programs do. `QmpClient` sends each such query through here.
+ * `virsh blockpull` starts such a job, for example. `QmpClient` sends each such query through here.
  */
 
 import { setTimeout as pause } from "node:timers/promises";
@@ -23,9 +23,9 @@ const PAUSE_WAIT_MS_MAX = 1_000;
 
 export class JobGuard {
   readonly #qmp: Qmp;
-  /** The ids of our own jobs, which only reserve these ids. */
+  /** The ids of our jobs that only reserve these ids. */
   readonly #reserved = new Set<string>();
-  /** Counts the events of other programs' jobs. */
+  /** Counts the events of all other jobs. */
   #events = 0;
   /** That count when QEMU last had no job. */
   #idleAt: number | undefined;
@@ -71,6 +71,8 @@ export class JobGuard {
     });
     const jobs = await this.#asking;
     if (jobs[0] === undefined) return query();
+    // Our own job copies nothing, and ends at once.
+    if (jobs.every(({ id }) => id.startsWith("sojourn"))) return pause(POLL_MS).then(() => this.run(query));
     if (!(await this.#hasOurNodes())) throw await busyWith(this.#qmp, jobs[0]);
     return this.#whilePaused(jobs, query);
   }

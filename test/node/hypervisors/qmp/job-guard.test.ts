@@ -71,6 +71,15 @@ describe.skipIf(!hasQemu)("queries of block nodes", () => {
     expect(await nodes()).not.toEqual([]);
   });
 
+  test("wait for the end of a job of our own", async () => {
+    await startJob("block-stream", { "job-id": "sojourn-job" });
+    const asked = nodes();
+    await expect.poll(() => sent.length).toBeGreaterThan(2);
+    expect(new Set(sent)).toEqual(new Set(["query-jobs"]));
+    await other.execute("job-cancel", { id: "sojourn-job" });
+    expect(await asked).not.toEqual([]);
+  });
+
   test("pause the job for a moment if a guest may depend on our nodes", async () => {
     await qmp.execute("blockdev-add", { driver: "null-co", "node-name": "vbd0", size: 4096 });
     await startJob("block-stream");
