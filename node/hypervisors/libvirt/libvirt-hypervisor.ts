@@ -6,6 +6,7 @@
 import { join } from "node:path";
 import { setTimeout as pause } from "node:timers/promises";
 import { toType } from "../../../protocol/command-text.ts";
+import { unsavedWarning } from "../../../protocol/unsaved-disks.ts";
 import type { HostDifference } from "../../ipc/data-side.ts";
 import type { Log } from "../../system/log.ts";
 import { DomainFolder, type ProcessFile } from "../domain-folder.ts";
@@ -218,7 +219,8 @@ export class LibvirtHypervisor implements Hypervisor, Adoption, Compatibility, M
     const { uuid } = parseLibvirtConfig(spec.config);
     refuseUnguarded(this.#deps, await this.#ask(uuid));
     const xml = await this.#deps.libvirt.xml(uuid);
-    for (const disk of disksOf(parseXml(xml))) refuseUnsavable(xml, disk);
+    for (const disk of disksOf(parseXml(xml)))
+      if (spec.vbds.some(({ name }) => name === disk.name)) refuseUnsavable(xml, disk);
     try {
       return await this.survey(spec);
     } catch (error) {
@@ -226,6 +228,8 @@ export class LibvirtHypervisor implements Hypervisor, Adoption, Compatibility, M
       const settings = await this.machines.settingsToSave(spec);
       const { reason, remedy } = error.detail;
       note(`it can be backed up and replicated, but cannot migrate: ${reason}; ${remedy}`);
+      const lack = unsavedWarning("WARNING: each backup and replica", { config: settings });
+      if (lack !== undefined) note(lack);
       return settings;
     }
   }
