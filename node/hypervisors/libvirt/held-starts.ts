@@ -9,9 +9,9 @@
  * Each side writes its file before it looks for the other's, so no start is lost.
  */
 
-import { existsSync } from "node:fs";
-import { chmod, mkdir, rm, writeFile } from "node:fs/promises";
+import { chmod, mkdir, rm, stat, writeFile } from "node:fs/promises";
 import { dirname, join } from "node:path";
+import { unlessMissing } from "../../../storage/files/missing.ts";
 import { replaceFile } from "../../system/replace-file.ts";
 import { makeHookFolder } from "../hook-folder.ts";
 import { definedFolder } from "./defined-marks.ts";
@@ -39,7 +39,7 @@ export class HeldStarts {
   /** Makes the hook hold the VM back after each later boot. */
   async holdAfterBoot(uuid: string): Promise<void> {
     const path = this.#markOf(uuid);
-    if (existsSync(path)) return;
+    if (await exists(path)) return;
     await this.#noteAllowed(uuid);
     makeHookFolder(dirname(path));
     await replaceFile(path, `${this.#starts}\n`);
@@ -49,18 +49,18 @@ export class HeldStarts {
     await rm(this.#markOf(uuid), { force: true });
   }
 
-  isHeld(uuid: string): boolean {
-    return existsSync(this.#markOf(uuid)) && !existsSync(join(this.#starts, `${uuid}.allowed`));
+  async isHeld(uuid: string): Promise<boolean> {
+    return (await exists(this.#markOf(uuid))) && !(await exists(join(this.#starts, `${uuid}.allowed`)));
   }
 
   /** Lets libvirt start the VM until the next boot. Call this when no other host has claimed it. */
   async allow(uuid: string): Promise<void> {
-    if (this.isHeld(uuid)) await this.#noteAllowed(uuid);
+    if (await this.isHeld(uuid)) await this.#noteAllowed(uuid);
   }
 
   /** True if the hook has refused a start, and none has followed. */
-  isWanted(uuid: string): boolean {
-    return existsSync(join(this.#starts, `${uuid}.wanted`));
+  isWanted(uuid: string): Promise<boolean> {
+    return exists(join(this.#starts, `${uuid}.wanted`));
   }
 
   /** Call this after a start that has passed the hook, and then failed. */
@@ -83,4 +83,8 @@ export class HeldStarts {
   #markOf(uuid: string): string {
     return join(this.#marks, `${uuid}.copied`);
   }
+}
+
+async function exists(path: string): Promise<boolean> {
+  return (await stat(path).catch(unlessMissing)) !== undefined;
 }

@@ -5,12 +5,9 @@
 
 import { setTimeout as pause } from "node:timers/promises";
 import { Turns } from "../../../storage/turns.ts";
+import { busyWith, isBlockJob, type Qmp } from "./block-jobs.ts";
 import type { JobInfo, QmpCommandName } from "./commands.ts";
 import { ignoreRefusal } from "./errors.ts";
-import { busyWith, isBlockJob } from "./libvirt-jobs.ts";
-import type { QmpClient, QmpEvent } from "./qmp-client.ts";
-
-type Qmp = Pick<QmpClient, "execute">;
 
 export const NODE_QUERIES: readonly QmpCommandName[] = ["query-named-block-nodes", "query-block"];
 /** Our nodes for a disk, and our locks. */
@@ -54,7 +51,7 @@ export class JobGuard {
     }
   }
 
-  hear({ event, data }: QmpEvent): void {
+  hear({ event, data }: { event: string; data: Readonly<Record<string, unknown>> }): void {
     if (event !== "JOB_STATUS_CHANGE") return;
     const id = String(data.id);
     if (!this.#reserved.has(id)) this.#events++;

@@ -1,20 +1,12 @@
 /** libvirt's block jobs, as QEMU lists them. libvirt names each KIND-DISK-NODE, such as `copy-vda-libvirt-1-format`. */
 
 import { setTimeout as pause } from "node:timers/promises";
-import { toType } from "../../../protocol/command-text.ts";
-import { NodeError } from "../../errors/errors.ts";
+import { busyWith, diskOf, isBlockJob } from "./block-jobs.ts";
 import type { JobInfo } from "./commands.ts";
 import { ignoreRefusal } from "./errors.ts";
 import type { LibvirtDisk } from "./libvirt-disks.ts";
 import type { QmpClient } from "./qmp-client.ts";
 
-/** By QEMU's type of a job: the command of `virsh` that starts it. */
-const COMMANDS: Readonly<Record<string, string>> = {
-  mirror: "blockcopy",
-  commit: "blockcommit",
-  stream: "blockpull",
-  backup: "backup-begin",
-};
 const POLL_MS = 20;
 const NO_NODE = "sojourn-lock";
 
@@ -28,21 +20,6 @@ export async function refuseJobs(qmp: QmpClient, backedUp: readonly string[] = [
   const isServing = (await qmp.execute("query-block-exports")).length > 0;
   const job = jobs.find((one) => isServing || one.type !== "backup" || !backedUp.includes(diskOf(one)));
   if (job !== undefined) throw await busyWith(qmp, job);
-}
-
-/** Returns the error VBD_BUSY for this job. */
-export async function busyWith(qmp: Pick<QmpClient, "execute">, job: JobInfo): Promise<NodeError> {
-  const { name = "VM" } = await qmp.execute("query-name");
-  const disk = diskOf(job);
-  const abort =
-    job.type === "backup"
-      ? toType`virsh domjobabort ${name}`
-      : toType`virsh blockjob ${name} ${disk} --abort`;
-  return new NodeError("VBD_BUSY", {
-    vbd: `the disk ${disk} of ${name}`,
-    holder: `a job of libvirt (${COMMANDS[job.type]})`,
-    remedy: `try again when the job has ended; ${abort} cancels it`,
-  });
 }
 
 /** Cancels the jobs of these disks, and waits for their end. libvirt reports them as failed. */
@@ -94,15 +71,7 @@ async function blockJobs(qmp: QmpClient): Promise<JobInfo[]> {
   return (await qmp.execute("query-jobs")).filter(isBlockJob);
 }
 
-export function isBlockJob({ type }: JobInfo): boolean {
-  return type in COMMANDS;
-}
-
 /** Whether this job only reserves an id for us. libvirt also uses `create-…` ids; the job's error tells them apart. */
 function isReservation({ id, type, error = "" }: JobInfo): boolean {
   return type === "create" && (/^(backup|pull)-/.test(id) || error.includes(NO_NODE));
-}
-
-function diskOf({ id }: JobInfo): string {
-  return /^\w+-(\w+)-libvirt-/.exec(id)?.[1] ?? "DISK";
 }

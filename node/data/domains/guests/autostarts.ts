@@ -60,14 +60,14 @@ export class Autostarts {
     const record = await metadata.domains.get(id);
     const uuid = record && hypervisors.get(record.hypervisor)?.manager?.uuidOf(record.config);
     if (uuid === undefined || !this.#isOwn(record)) return;
-    if (held.isHeld(uuid) || held.isWanted(uuid)) {
+    if ((await held.isHeld(uuid)) || (await held.isWanted(uuid))) {
       // This gives the VM up if another host has adopted it.
       await control.mayRun(id);
       if (!this.#isOwn(await metadata.domains.get(id))) return held.forgetWanted(uuid);
       await held.allow(uuid);
     }
     await ((await this.#hasCopy(id)) ? held.holdAfterBoot(uuid) : held.holdNoMore(uuid));
-    if (!held.isWanted(uuid)) return;
+    if (!(await held.isWanted(uuid))) return;
     try {
       await domains.start(id, { isUnattended: true });
       log.info("a VM was started in place of libvirt's autostart", { domain: id });

@@ -108,13 +108,13 @@ describe("libvirt's hook", () => {
     const held = new HeldStarts(folder, join(folder, "run"));
     await new DefinedMarks(folder).set(UUID);
     await held.holdAfterBoot(UUID);
-    expect([start(UUID, DISK), held.isWanted(UUID)]).toEqual(["", false]);
+    expect([start(UUID, DISK), await held.isWanted(UUID)]).toEqual(["", false]);
     rmSync(join(folder, "run"), { recursive: true });
     expect(start(OTHER, DISK)).toBe("");
     expect(start(UUID, DISK)).toContain("may have adopted vm");
-    expect(held.isWanted(UUID)).toBe(true);
+    expect(await held.isWanted(UUID)).toBe(true);
     await held.allow(UUID);
-    expect([start(UUID, DISK), held.isWanted(UUID)]).toEqual(["", false]);
+    expect([start(UUID, DISK), await held.isWanted(UUID)]).toEqual(["", false]);
   });
 
   it("refuses a registered domain after `virsh migrate`, until that has brought it back", async () => {

@@ -47,7 +47,7 @@ function look({ ask = async (_: number) => {}, start = async (_: number) => {} }
 async function boot({ hasCopy = true, hasAutostart = true } = {}): Promise<void> {
   if (hasCopy) await metadata.replicas.put(replicaRecord({ domain: "d", host: "B" }), { sync: true });
   await look();
-  expect([held.isHeld("u"), steps]).toEqual([false, []]);
+  expect([await held.isHeld("u"), steps]).toEqual([false, []]);
   rmSync(join(folder, "run"), { recursive: true, force: true });
   mkdirSync(startsFolder(join(folder, "run")), { recursive: true });
   if (hasAutostart) await held.want("u");
@@ -55,21 +55,21 @@ async function boot({ hasCopy = true, hasAutostart = true } = {}): Promise<void>
 
 test("a VM without a copy is not held back", async () => {
   await boot({ hasCopy: false, hasAutostart: false });
-  expect(held.isHeld("u")).toBe(false);
+  expect(await held.isHeld("u")).toBe(false);
 });
 
 test("a VM without autostart stays off, and libvirt may start it", async () => {
   await boot({ hasAutostart: false });
-  expect(held.isHeld("u")).toBe(true);
+  expect(await held.isHeld("u")).toBe(true);
   await look();
-  expect([held.isHeld("u"), steps]).toEqual([false, ["ask"]]);
+  expect([await held.isHeld("u"), steps]).toEqual([false, ["ask"]]);
 });
 
 test("a VM starts when no host claims it, also if its first start fails", async () => {
   await boot();
   const failsOnce = async (earlier: number) => expect(earlier).toBeGreaterThan(0);
   await look({ ask: failsOnce, start: failsOnce });
-  expect([held.isWanted("u"), steps]).toEqual([false, ["ask", "ask", "start", "ask", "start"]]);
+  expect([await held.isWanted("u"), steps]).toEqual([false, ["ask", "ask", "start", "ask", "start"]]);
 });
 
 test("an adopted VM stays held back", async () => {
@@ -77,5 +77,5 @@ test("an adopted VM stays held back", async () => {
   await look({
     ask: () => metadata.domains.put({ ...VM, owner: "B", generation: VM.generation + 1 }, { sync: true }),
   });
-  expect([held.isHeld("u"), held.isWanted("u"), steps]).toEqual([true, false, ["ask"]]);
+  expect([await held.isHeld("u"), await held.isWanted("u"), steps]).toEqual([true, false, ["ask"]]);
 });
