@@ -17,6 +17,7 @@ export type ReplicationServiceDeps = MoveDeps & {
   forecasts: Forecasts;
   replication: Replication;
   points: IncomingPoints;
+  starts: { changed(domain: string): void };
   checks: Pick<CheckSide, "doubted">;
   templates?: readonly string[];
 };
@@ -29,8 +30,11 @@ export class ReplicationService implements ReplicaSide {
     this.#deps = deps;
   }
 
-  protect(query: string, request: ReplicationRequest): Promise<DomainRecord> {
-    return this.#deps.replication.protect(query, request);
+  async protect(query: string, request: ReplicationRequest): Promise<DomainRecord> {
+    const record = await this.#deps.replication.protect(query, request);
+    // libvirt's hook must know of the replica before another host can adopt the VM from it.
+    this.#deps.starts.changed(record.id);
+    return record;
   }
 
   async outrun(query: string, host: string): Promise<Outrun | undefined> {
