@@ -3,9 +3,8 @@
  * destination names those that it does not find on its disks, and only these are sent.
  */
 
-import { countOf } from "../../../../protocol/block-sender.ts";
 import { ProtocolError } from "../../../../protocol/errors.ts";
-import { BLOCKS_PER_MESSAGE_MAX, DIGEST_SIZE_BYTES } from "../../../../protocol/limits.ts";
+import { DIGEST_SIZE_BYTES } from "../../../../protocol/limits.ts";
 import type { DestinationMessage, SourceMessage, VbdIndex } from "../../../../protocol/messages.ts";
 import { BLOCK_SIZE_BYTES, type BlockRun } from "../../../../protocol/units.ts";
 import { digestOf } from "../../../../storage/blocks/digests.ts";
@@ -64,8 +63,6 @@ export class Offers {
 
   /** Returns the offer to send instead of `message`, or the message itself. */
   of(message: BlocksMessage, link: Pace | undefined): BlocksMessage | OfferMessage {
-    // An offer cannot be wide. The link was fast when these blocks were queued.
-    if (countOf(message.runs) + countOf(message.zeroes) > BLOCKS_PER_MESSAGE_MAX) return message;
     const { data, ...head } = message;
     const blocks = blocksIn(message.runs);
     // After the handover a guest may wait for the next block, so there is no time to ask.

@@ -38,7 +38,9 @@ export function thinRateOf(link: Link, limiter: Limiter, slowness = coreSlowness
 /** Returns how many frames a sender should read and compress ahead of the one that it sends. */
 export function framesAhead(link: Link, limiter: Limiter): number {
   // Frames that are made before the link is measured stay uncompressed, and a thin link would need long for them.
-  const bytesPerSecond = link.linkLimit?.() || (link.pace()?.bytesPerSecond ?? 0);
+  const { bytesPerSecond: measured = 0, isNear = false } = link.pace() ?? {};
+  // Within a site, the kernel may have measured only a burst. Beyond it, the link's limit may be that of TCP's slow start.
+  const bytesPerSecond = (isNear && link.linkLimit?.()) || measured;
   return isSlow({ bytesPerSecond }, limiter) ? 1 : PACKING_THREADS + 2;
 }
 

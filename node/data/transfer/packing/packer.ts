@@ -58,6 +58,11 @@ const CHANGES_BYTES_MIN = 256;
  * that takes `share` of a period, the link does not count as thin for `pauseMs`.
  */
 const OUTRUN = { periodMs: 250, share: 0.65, pauseMs: 3_000 } as const;
+/**
+ * Such a link first gets a few frames uncompressed, so that the kernel can measure it. Only long ones: a frozen guest does not
+ * wait for these. And only those that the link carries within `ms`.
+ */
+const PROBES = { count: 4, bytesMin: 512 << 10, ms: 250 } as const;
 
 export type PackerDeps = {
   clock: Clock;
@@ -79,6 +84,7 @@ export class Packer {
   #hasLastShrunk = false;
   #period = { sinceMs: Number.NEGATIVE_INFINITY, busyMs: 0 };
   #outrunUntilMs = Number.NEGATIVE_INFINITY;
+  #probesLeft = 0;
 
   constructor(deps: PackerDeps) {
     this.#deps = deps;
@@ -113,7 +119,9 @@ export class Packer {
     const chosen = levelFor(measured, limiter, { spareCores: cores.count, slowness });
     if (chosen === undefined) return frame;
     const level = isOutrun ? FASTEST_LEVEL : chosen;
-    const isThin = !isOutrun && thinRateOf(measured, limiter, slowness) !== undefined;
+    const thinRate = thinRateOf(measured, limiter, slowness);
+    if (isOutrun && thinRate !== undefined && this.#isProbe(sizeBytes, thinRate)) return frame;
+    const isThin = !isOutrun && thinRate !== undefined;
     const inStream = isThin && this.#areStreamsUnderstood ? stream : undefined;
     const isLong = this.#mayBeLong && isSlow(pace, limiter, slowness);
     const packed = await (inStream === undefined
@@ -150,14 +158,21 @@ export class Packer {
     return codec.encode(await stream.pack(bytes, settings))[0];
   }
 
+  #isProbe(sizeBytes: number, bytesPerSecond: number): boolean {
+    const isFit = sizeBytes >= PROBES.bytesMin && sizeBytes <= (bytesPerSecond * PROBES.ms) / 1000;
+    return isFit && this.#probesLeft-- > 0;
+  }
+
   /** Notes that a link which was not kept busy has waited for a frame's compression. */
   #waitedSince(beganMs: number): void {
     const nowMs = this.#deps.clock.nowMs();
     const period = this.#period;
     period.busyMs += nowMs - beganMs;
     if (nowMs - period.sinceMs < OUTRUN.periodMs) return;
-    if (period.busyMs >= (nowMs - period.sinceMs) * OUTRUN.share)
+    if (period.busyMs >= (nowMs - period.sinceMs) * OUTRUN.share) {
       this.#outrunUntilMs = nowMs + OUTRUN.pauseMs;
+      this.#probesLeft = PROBES.count;
+    }
     this.#period = { sinceMs: nowMs, busyMs: 0 };
   }
 }

@@ -171,6 +171,8 @@ it("a fast link gets compressed frames only while it is the limit, and then seve
   expect(await packerOf().pack(text, idle)).toBe(text);
   expect(framesAhead(fullLink(1000), UNLIMITED)).toBeGreaterThan(3);
   expect(framesAhead(fullLink(20), UNLIMITED)).toBe(1);
+  // A distant link was full only in TCP's slow start.
+  expect(framesAhead({ ...fullLink(1000), linkLimit: () => 20 * MBIT }, UNLIMITED)).toBeGreaterThan(3);
   const packer = packerOf({ abilities: ["zstd", "zstd-stream"] });
   const stream = new PackingStream();
   const frames = await Promise.all([1, 2, 3].map(() => packer.pack(text, fullLink(1000), { stream })));
@@ -192,11 +194,17 @@ it("the buffer of a compressed frame is used again, and its blocks arrive aligne
 });
 
 it.each([
-  { isAtLeast: true, last: "packed" },
-  { isAtLeast: false, last: "packed-next" },
+  {
+    how: "waits, and has long frames",
+    isAtLeast: true,
+    bytes: 1 << 20,
+    after: [...Array(4).fill("memory"), "packed"],
+  },
+  { how: "waits, and has short frames", isAtLeast: true, bytes: 1 << 17, after: Array(5).fill("packed") },
+  { how: "is busy", isAtLeast: false, bytes: 1 << 20, after: Array(5).fill("packed-next") },
 ])(
-  "a link that waits for the stream's compression no longer counts as thin: %o",
-  async ({ isAtLeast, last }) => {
+  "a link that seems thin is measured again only if it waits for compression: it $how",
+  async ({ isAtLeast, bytes, after }) => {
     let ms = 0;
     const ticking = { nowMs: () => ms, wallMs: () => 0 };
     const cores = new SpareCores(clock, async () => undefined);
@@ -209,18 +217,15 @@ it.each([
     });
     packer.peerHas(["zstd", "zstd-stream"]);
     const stream = new PackingStream();
+    const link = { pace: () => ({ bytesPerSecond: 100 * MBIT, isAtLeast }) };
     const types: unknown[] = [];
-    for (let frame = 0; frame < 10; frame++) {
-      const packing = packer.pack(
-        text,
-        { pace: () => ({ bytesPerSecond: 100 * MBIT, isAtLeast }) },
-        { stream },
-      );
+    for (let frame = 0; frame < 11; frame++) {
+      const packing = packer.pack(memory(Buffer.alloc(bytes)), link, { stream });
       ms += 50;
       types.push(codec.decodeSource().decode(Buffer.concat(await packing))?.type);
     }
     stream.close();
-    expect([types[0], types.at(-1)]).toEqual(["packed-next", last]);
+    expect(types).toEqual([...Array(6).fill("packed-next"), ...after]);
   },
 );
 
