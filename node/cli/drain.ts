@@ -116,6 +116,8 @@ async function refuseLostDestination({ call, from, to, nearest }: DrainPlan): Pr
 }
 
 async function drain({ client, from, to, options }: Plan): Promise<void> {
+  // The whole output is about the emptied host.
+  client.onForwarded = undefined;
   const isHostStopping = isUnitStopping();
   // Ignore the error: the VMs must be shut down all the same.
   if (isHostStopping && from.self) await client.call("host-stopping", {}).catch(() => undefined);

@@ -82,6 +82,8 @@ async function adopt(
       reason: `no host that answers has a replica; ${restore} brings it back from a backup`,
     });
   }
+  // The output names the adopting host itself.
+  client.onForwarded = undefined;
   const word = { reason, ...(althoughAlive && { althoughAlive }), ...(dropPoints && { dropPoints }) };
   const result = await client.call("recover", { domain, adopt: word }, { onHost: replica.host });
   const { did, where, advice } = result;

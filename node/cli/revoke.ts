@@ -48,6 +48,8 @@ async function revoke(client: ControlClient, host: string, options: RevokeOption
   const { reason, force, operatorKey } = options;
   if (options.withAdmitted && options.only)
     throw new UsageError("use either --with-admitted or --only, not both");
+  // The output names each VM's hosts itself.
+  client.onForwarded = undefined;
   // Ignore the errors: nothing must keep a stolen host from being revoked.
   const [members, vms] = await Promise.all([
     client.call("members", {}).catch(() => []),

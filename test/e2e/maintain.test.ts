@@ -203,11 +203,18 @@ describe.skipIf(!CAN_RUN)("rolling maintenance (needs root, nft and time namespa
   });
 
   test("a run that ends an earlier drain starts the VMs that this drain has shut down, and no others", async () => {
-    await lab.type("beta", "migrate web beta");
+    const hooks = join(beta.host.dataDir, "hooks");
+    mkdirSync(hooks, { recursive: true });
+    writeFileSync(join(hooks, "maintain"), "#!/bin/sh\n", { mode: 0o755 });
+    for (const name of ["quiet", "unused"])
+      await createDomain(beta.host, name, { fillBytes: 2 ** 20, workload: "idle" });
+    await beta.host.call("stop", { domain: "unused" });
     await lab.type("beta", "drain");
-    expect(await lab.type("beta", "maintain beta --yes")).toContain("web was shut down by a drain");
-    expect((await beta.host.call("show", { domain: "web" })).state).toBe("running");
-    await beta.host.call("migrate", { domain: "web", to: "alpha" });
+    await lab.type("beta", "maintain beta --yes");
+    expect((await beta.host.call("show", { domain: "quiet" })).state).toBe("running");
+    expect((await beta.host.call("show", { domain: "unused" })).state).toBe("shutoff");
+    await beta.host.call("destroy", { domain: "quiet" });
+    for (const domain of ["quiet", "unused"]) await beta.host.call("purge", { domain, onlyCopy: true });
   });
 
   test("a run waits for a backup both ways, and puts each VM back as it was, unless an operator decides otherwise", async () => {

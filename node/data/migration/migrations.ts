@@ -405,7 +405,7 @@ export class Migrations {
       dataBytes: await dataBytesOf(await domains.vbds.filesOf(domain)),
       log: await readGenerationLog(metadata, domain),
       replicas: replicas
-        .filter(({ host, generation }) => host !== self && generation > 0)
+        .filter(({ host, generation, state }) => host !== self && generation > 0 && state !== "unknown")
         .map(({ host, generation }) => ({ host, generation })),
       limits: { ...this.#deps.limits, ...options },
     });

@@ -10,7 +10,7 @@ import type { DomainReport, FullDomainReport, ReportRequest, StatusSide } from "
 import { type ProcessUsage, processUsage } from "../../system/process-usage.ts";
 import { fullDisksOf, fullPathsOf } from "../domains/disks/full-disks.ts";
 import { LackingBlocks } from "../domains/disks/lacking-blocks.ts";
-import { unregisteredVms } from "../domains/guests/unregistered.ts";
+import { unlessSilent, unregisteredVms } from "../domains/guests/unregistered.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
 import type { Migrations } from "../migration/migrations.ts";
 import type { Readers } from "../readers.ts";
@@ -160,7 +160,7 @@ export class StatusService implements StatusSide {
     // Xen's guests do not share the memory of dom0.
     const own = hypervisors.find(({ freeMemoryBytes }) => freeMemoryBytes !== undefined);
     const [freeMemoryBytes, unregistered] = await Promise.all([
-      (own?.freeMemoryBytes?.() ?? availableMemoryBytes()).catch(() => undefined),
+      unlessSilent(own?.freeMemoryBytes?.() ?? availableMemoryBytes()),
       unregisteredVms(this.#deps.metadata, hypervisors),
     ]);
     return { ...(freeMemoryBytes !== undefined && { freeMemoryBytes }), unregistered };
