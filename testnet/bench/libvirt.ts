@@ -22,7 +22,7 @@ const NAME = "idle";
 const DISKS_MAX = 26;
 const DAY_MS = 86_400_000;
 /** The first points copy the disks, and make Node compile the code. */
-const WARM_UP_POINTS = 5;
+const WARM_UP_POINTS = 30;
 
 export async function runLibvirt(argv: readonly string[]): Promise<boolean> {
   const options = new Command("npm run bench -- libvirt")

@@ -45,8 +45,20 @@ const ESCAPES: Readonly<Record<string, string>> = {
   "\r": "&#13;",
 };
 
+/** The latest results of `parseXml`. One look at a VM parses the same few texts many times, also while its guest is frozen. */
+const parsed = new Map<string, XmlElement>();
+const PARSED_MAX = 8;
+
 /** Returns the outermost element. Throws HYPERVISOR_BAD_SPEC. */
 export function parseXml(text: string): XmlElement {
+  const element = parsed.get(text) ?? parseAnew(text);
+  parsed.delete(text);
+  parsed.set(text, element);
+  if (parsed.size > PARSED_MAX) parsed.delete(parsed.keys().next().value!);
+  return element;
+}
+
+function parseAnew(text: string): XmlElement {
   const lines = text.split("\n");
   let [line, nextLineStart, words] = [0, 0, ""];
   const read = (node: XmlElementNode, depth: number): XmlElement => {
