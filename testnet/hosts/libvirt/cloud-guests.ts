@@ -11,7 +11,6 @@
 import { statSync } from "node:fs";
 import { writeFile } from "node:fs/promises";
 import type { HopReport } from "../../../node/contract/api.ts";
-import { readDomain } from "../../../node/hypervisors/libvirt/domain-xml.ts";
 import { formatSize } from "../../../node/system/sizes.ts";
 import { makeFileSystem } from "../qemu/guest-disk.ts";
 import { IMAGES, type Installation, makeBootDisk, UEFI } from "./install.ts";
@@ -80,7 +79,7 @@ export async function cloudThereAndBack(first: LibvirtStage, say: Say): Promise<
       stage === first ? layerBytes < FILL_BYTES : layerBytes > 1 << 20 || sentBytes > OVERHEAD_MAX * ownBytes
     )
       throw new Error("the base images have not travelled exactly once");
-    const [cd] = readDomain(await stage.virsh(away, "dumpxml", "--migratable")).media;
+    const [cd] = (await stage.machine(away)).media;
     await libvirt.run(away.name, "grep", "-q", `local-hostname: ${stage.name}`, cd!.path);
   }
   for (const stage of stages) {
@@ -128,7 +127,7 @@ async function move(stage: LibvirtStage, say: Say): Promise<HopReport> {
 
 /** Returns the size of the guest's memory, and the space of its disks' own files. */
 async function ownBytesOf(stage: LibvirtStage): Promise<number> {
-  const { disks, memoryBytes } = readDomain(await stage.virsh(stage.at, "dumpxml", "--migratable"));
+  const { disks, memoryBytes } = await stage.machine();
   const spaces = disks.map(({ path }) => statSync(stage.libvirt.path(stage.at.name, path)).blocks * 512);
   return spaces.reduce((sum, bytes) => sum + bytes, memoryBytes);
 }

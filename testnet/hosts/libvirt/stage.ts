@@ -3,7 +3,8 @@
 import { hash } from "node:crypto";
 import { readFile } from "node:fs/promises";
 import type { HopReport } from "../../../node/contract/api.ts";
-import { readDomain } from "../../../node/hypervisors/libvirt/domain-xml.ts";
+import { type LibvirtDomain, readDomain } from "../../../node/hypervisors/libvirt/domain-xml.ts";
+import { withoutSecondMonitor } from "../../../node/hypervisors/libvirt/second-monitor.ts";
 import { Cluster, type ClusterHost } from "../../harness/cluster.ts";
 import { commandLine } from "../../harness/executable.ts";
 import { pause, until } from "../../harness/waiting.ts";
@@ -116,6 +117,11 @@ export class LibvirtStage {
     return this.libvirt.virsh(host.name, command, this.name, ...more);
   }
 
+  /** Returns the running machine on the host, as Sojourn reads it. */
+  async machine(host = this.at): Promise<LibvirtDomain> {
+    return readDomain(withoutSecondMonitor(await this.virsh(host, "dumpxml", "--migratable")));
+  }
+
   async takeOver(): Promise<void> {
     await this.setUp();
     await this.sojourn(this.at, "create", "--from-libvirt", this.name);
@@ -226,7 +232,7 @@ export class LibvirtStage {
    * of the variables, and leaves the `key` in the TPM's certificate.
    */
   async firmware(): Promise<{ nvram: string; tpm: string; usedBytes: number; key: string }> {
-    const { uuid, firmware } = readDomain(await this.virsh(this.at, "dumpxml", "--migratable"));
+    const { uuid, firmware } = await this.machine();
     const paths = [firmware.nvram!.path, `/var/lib/libvirt/swtpm/${uuid}/tpm2/tpm2-00.permall`];
     const [nvram, tpm] = await Promise.all(
       paths.map((path) => readFile(this.libvirt.path(this.at.name, path))),

@@ -8,7 +8,6 @@ import { writeFile } from "node:fs/promises";
 import { join } from "node:path";
 import { Command, Option } from "commander";
 import { formatDuration } from "../../../node/cli/format.ts";
-import { readDomain } from "../../../node/hypervisors/libvirt/domain-xml.ts";
 import {
   changedAt,
   parseXml,
@@ -49,7 +48,7 @@ async function installWithBios({ libvirt, at, name }: LibvirtStage): Promise<voi
  * firmware in place of the wish to choose one. So the firmware that runs stands for both.
  */
 async function definitionOf(stage: LibvirtStage): Promise<string> {
-  const { loader } = readDomain(await stage.virsh(stage.at, "dumpxml", "--migratable")).firmware;
+  const { loader } = (await stage.machine()).firmware;
   const domain = parseXml(await stage.virsh(stage.at, "dumpxml", "--inactive"));
   const withLoader = ({ children }: XmlTree): XmlTree =>
     treeOf(
