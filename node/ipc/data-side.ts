@@ -5,7 +5,7 @@
 
 import type { DestinationState } from "../../protocol/destination.ts";
 import type { Election } from "../../protocol/failover/state.ts";
-import type { CopyAtDestination, DomainDescription } from "../../protocol/messages.ts";
+import type { Choice, CopyAtDestination, DomainDescription } from "../../protocol/messages.ts";
 import type { Testimony } from "../../protocol/recovery.ts";
 import type { Generation } from "../../protocol/units.ts";
 import type { ToldMove } from "../../storage/metadata/forecast-repository.ts";
@@ -390,6 +390,12 @@ export type ReplicationSide = {
   unprotect(query: string, host?: string): Promise<readonly string[]>;
   /** Sends a new point to each replica whose point is too old for the failover that the VM has just got. */
   failoverBegun(id: string): Promise<void>;
+  /** Asks a host for its point of the VM, and forgets the point if it is gone. Never rejects. */
+  confirmPoint(id: string, host: string): Promise<void>;
+  /** Returns the host whose schedule a migration to `to` would move to this host. */
+  scheduleComingHere(id: string, to: string): Promise<string | undefined>;
+  /** Sets the host to which a schedule goes when the VM moves to `choice.home`. */
+  choose(id: string, choice: Choice): Promise<void>;
   /** Says which recovery points this host has of another host's VM. */
   heldPoints(id: string): Promise<HeldPoints>;
   /** Says between which hosts, by name, a migration would move the VM's schedules. */

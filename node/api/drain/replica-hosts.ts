@@ -1,7 +1,6 @@
 /** Chooses the hosts for a VM's replicas: for `protect --auto`, and in place of a host that is emptied. */
 
 import type { Api, PlannedMove } from "../../contract/api.ts";
-import { replicaSideOf } from "../../ipc/replica-side.ts";
 import type { ApiDeps } from "../deps.ts";
 import { groupsOf } from "../labels/ruled-migrations.ts";
 import { domainHere, hostCalled, hostNameOf } from "../names.ts";
@@ -29,7 +28,7 @@ export async function divertReplicas(
   deps: ApiDeps,
   { domain, generation, to }: Api["divert-replicas"]["params"],
 ): Promise<Api["divert-replicas"]["result"]> {
-  const replication = replicaSideOf(deps.data());
+  const { replication } = deps.data();
   const id = await domainHere(deps, domain, generation);
   const destination = hostCalled(deps, to).host;
   const scheduled = await replication.replicaHosts(id);

@@ -8,7 +8,6 @@ import { copiesOf } from "../../../storage/metadata/known-copies.ts";
 import { presentPoint } from "../../../storage/metadata/point-repository.ts";
 import type { Api, ApiHandlers } from "../../contract/api.ts";
 import { COPIES_ASKED_MAX } from "../../contract/methods/replication.ts";
-import { replicaSideOf } from "../../ipc/replica-side.ts";
 import { AnswerCache } from "../answer-cache.ts";
 import type { ApiDeps } from "../deps.ts";
 
@@ -135,7 +134,7 @@ export class CopyCensus {
       const left = await metadata.replicas.get(domain, host);
       // Keep the record: it says that the host has had the VM, which an adoption's check needs.
       if (left !== undefined) await metadata.replicas.put({ ...left, state: "unknown" }, { sync: true });
-      await replicaSideOf(data()).confirmPoint(domain, host);
+      await data().replication.confirmPoint(domain, host);
       await placements.update(domain);
     }
   }

@@ -2,9 +2,8 @@ import type { Choice } from "../../../protocol/messages.ts";
 import type { ScheduleChange } from "../../../protocol/points/moved-schedules.ts";
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
 import type { CheckSide } from "../../ipc/check-side.ts";
-import type { Outrun, ReplicationRequest } from "../../ipc/data-side.ts";
+import type { Outrun, ReplicationRequest, ReplicationSide } from "../../ipc/data-side.ts";
 import type { HeldPoints } from "../../ipc/held-points.ts";
-import type { ReplicaSide } from "../../ipc/replica-side.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
 import type { Forecasts } from "../forecast/forecasts.ts";
 import { changeChoices } from "../replicas/choices.ts";
@@ -22,7 +21,7 @@ export type ReplicationServiceDeps = MoveDeps & {
   templates?: readonly string[];
 };
 
-export class ReplicationService implements ReplicaSide {
+export class ReplicationService implements ReplicationSide {
   readonly #deps: ReplicationServiceDeps;
   readonly #copying = new Set<CopyAhead & { query: string; ending: AbortController }>();
 
