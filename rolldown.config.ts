@@ -25,6 +25,7 @@ export const program = defineConfig({
     // They lie beside one another, and find each other by these names.
     bin: "node/bin.ts",
     main: "node/data/main.ts",
+    folder: "node/archive/folder.ts",
     fuse: "node/fencing/fuse.ts",
     spawner: "node/system/spawner/spawner.ts",
     switch: "node/switch/switch.ts",

@@ -113,12 +113,14 @@ export const CLI_MAY_IMPORT = [
   "node/control/recovery/repair.ts",
   "node/hypervisors/libvirt/elsewhere.ts",
   "node/hypervisors/kinds.ts",
+  "node/hypervisors/guest-console.ts",
   // For `export` and `import`, which have a file and a passphrase that the daemon never sees.
   "node/data/export/file-link.ts",
   "node/archive/export/file-reader.ts",
   "node/archive/export/file-writer.ts",
-  // For `backup --to`, which writes to a folder that the daemon never sees.
-  "node/archive/backup/backup-folder.ts",
+  // For `backup --to`, which writes to a folder of this host with its user's permissions.
+  "node/archive/backup/folder-run.ts",
+  "node/contract/backup-steps.ts",
   // For `restore --from`, which reads such a folder.
   "node/archive/backup/folder-source.ts",
   // For `check --from`.

@@ -10,9 +10,8 @@ import { API_METHODS, isForwardedByContract, methodOf } from "../contract/method
 import { knownPart, MovedOn } from "../control/commands/command-sender.ts";
 import { ApiError } from "../errors/control-errors.ts";
 import { NodeError } from "../errors/errors.ts";
-import { nodeErrorOf } from "../errors/told-errors.ts";
 import type { ApiDeps } from "./deps.ts";
-import { domainElsewhere, hostCalled, hostNameOf } from "./names.ts";
+import { domainElsewhere, hostCalled, hostNameOf, isOnLiveHost } from "./names.ts";
 
 type Params = { domain?: string };
 type Call = Omit<ApiCall<ApiMethod>, "emit"> & { emit(event: unknown): void };
@@ -46,8 +45,7 @@ async function carryOut(deps: ApiDeps, request: Request, here: () => Promise<unk
   try {
     return await here();
   } catch (error) {
-    const { code, detail } = nodeErrorOf(error);
-    if (code !== "DOMAIN_ELSEWHERE" || (detail as { isLost?: boolean } | undefined)?.isLost) throw error;
+    if (!isOnLiveHost(error)) throw error;
     const there = await domainElsewhere(deps, params.domain!);
     if (there === undefined) throw error;
     const byId = { ...request, params: { ...params, domain: there.id } };

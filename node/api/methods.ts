@@ -5,6 +5,7 @@
 
 import type { ApiHandlers } from "../contract/api.ts";
 import { backupHandlers } from "./backups/backup-methods.ts";
+import { folderBackupHandlers } from "./backups/folder-backups.ts";
 import { LastBackups, lastBackupHandlers } from "./backups/last-backups.ts";
 import { restoreHandlers } from "./backups/restore-methods.ts";
 import { checkHandlers } from "./checks/check-methods.ts";
@@ -15,6 +16,7 @@ import { hostHandlers } from "./cluster/host-methods.ts";
 import { Inventories } from "./cluster/inventories.ts";
 import { memberHandlers } from "./cluster/member-methods.ts";
 import { operatorHandlers } from "./cluster/operator-methods.ts";
+import { consoleHandlers } from "./consoles/console-methods.ts";
 import type { ApiDeps } from "./deps.ts";
 import { domainHandlers } from "./domains/domain-methods.ts";
 import { rowOf } from "./domains/domain-rows.ts";
@@ -84,6 +86,8 @@ export function apiHandlers(deps: ApiDeps): ApiHandlers {
     ...labelHandlers(deps),
     ...drainHandlers(deps),
     ...backupHandlers(deps),
+    ...folderBackupHandlers(deps, { ...backupHandlers(deps), ...withBackups }),
+    ...consoleHandlers(deps),
     ...checkHandlers(deps),
     ...restoreHandlers(deps, replicationHandlers(deps)),
     ...trialHandlers(deps, tried),

@@ -4,6 +4,7 @@ import type { DomainRow } from "../contract/api.ts";
 import { namedHost } from "../contract/named-host.ts";
 import { refuseOlderState } from "../control/recovery/older-state.ts";
 import { NodeError } from "../errors/errors.ts";
+import { nodeErrorOf } from "../errors/told-errors.ts";
 import type { ApiDeps } from "./deps.ts";
 
 /** The daemon components that `hostNameOf` needs to turn a host's id into its name. */
@@ -75,6 +76,18 @@ export function rowCalled(rows: readonly DomainRow[], query: string, self: strin
   if (others.length === 0) return found;
   const matches = [found, ...others].map(({ id, hostName }) => `${id} (on ${hostName})`);
   throw new NodeError("DOMAIN_AMBIGUOUS", { query, matches });
+}
+
+/** Whether the error says that a live host has the VM. */
+export function isOnLiveHost(error: unknown): boolean {
+  const { code, detail } = nodeErrorOf(error);
+  return code === "DOMAIN_ELSEWHERE" && !(detail as { isLost?: boolean } | undefined)?.isLost;
+}
+
+/** Finds a VM that another live host has. Returns undefined for every other VM, and for an unknown one. */
+export async function liveOwner(deps: ApiDeps, query: string): Promise<DomainElsewhere | undefined> {
+  const isElsewhere = await domainHere(deps, query).then(() => false, isOnLiveHost);
+  return isElsewhere ? domainElsewhere(deps, query) : undefined;
 }
 
 /** A VM on another host. `host` is the id of that host. */

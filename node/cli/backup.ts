@@ -1,37 +1,30 @@
 /** `sojourn backup`: lets a backup program read one snapshot of all of a VM's disks, or writes them to a folder. */
 
 import { spawn } from "node:child_process";
-import { randomUUID } from "node:crypto";
 import { once } from "node:events";
 import { parse } from "node:path";
 import type { Command } from "commander";
-import { newPath } from "../config/typed-paths.ts";
-import type { Api, Backup } from "../contract/api.ts";
+import type { Backup, FolderBackup } from "../contract/api.ts";
+import { pointId, reading, recorded, type Wish, type Work, wholeWarnings } from "../contract/backup-steps.ts";
 import type { ControlClient } from "../contract/client.ts";
 import { NodeError } from "../errors/errors.ts";
 import { formatSize } from "../system/sizes.ts";
 import { type ApiOptions, addApiCommand, printResult, withClient } from "./command.ts";
-import { describeFailure, formatFields, printable, UsageError } from "./output.ts";
+import { locate, pathOn } from "./other-host.ts";
+import { formatFields, printable, UsageError } from "./output.ts";
 import { ProgressLine } from "./progress-line.ts";
 
 type BackupOptions = ApiOptions & {
   point?: string;
   since?: string;
   to?: string;
+  on?: string;
   run?: string;
   replaceNewer?: boolean;
   check?: boolean;
   quiesce?: boolean;
   forget?: boolean;
 };
-type Wish = {
-  domain: string;
-  point?: string | undefined;
-  since?: string | undefined;
-  quiesce?: boolean | undefined;
-};
-type Work = (backup: Backup, signal: AbortSignal) => Promise<void>;
-
 export function addBackup(program: Command): void {
   addApiCommand(program, "backup", {
     summary:
@@ -40,6 +33,7 @@ export function addBackup(program: Command): void {
   })
     .argument("<vm>", "name or id")
     .option("--to <folder>", "keep an image of each disk there; the next time, only what has changed is read")
+    .option("--on <host>", "with --to: back up that host's replica, into a folder of that host")
     .option(
       "--run <command>",
       "run this with bash for each disk, with $URI, $VBD, $FORMAT, $SIZE, $POINT and $POINT_ID set",
@@ -74,6 +68,7 @@ export function addBackup(program: Command): void {
           "--since cannot be combined with --to: the folder records its last backup itself",
         );
       if (to === undefined && options.replaceNewer) throw new UsageError("--replace-newer needs --to");
+      if (to === undefined && options.on !== undefined) throw new UsageError("--on needs --to");
       if (to === undefined && options.check) throw new UsageError("--check needs --to");
       if (to === "" || run === "") throw new UsageError(`--${to === "" ? "to" : "run"} is empty`);
       if (options.forget && [to, run, point, since, quiesce].some((each) => each !== undefined))
@@ -93,17 +88,12 @@ async function backUp(client: ControlClient, request: Wish, options: BackupOptio
       () => `the backups of ${printable(domain)} so far are no longer reported\n`,
     );
   }
-  if (to !== undefined) {
-    return recorded(client, domain, async () => {
-      const folder = await newPath(to);
-      return { ...(await toFolder(client, request, { ...options, folder })), folder };
-    });
-  }
+  if (to !== undefined) return toFolder(client, domain, { ...options, to });
   const read = async (work: Work): Promise<Backup> => {
     let told: readonly string[] = [];
     const backup = await reading(client, request, (served, signal) => {
       told = served.notes ?? [];
-      warn(told);
+      warn([...wholeWarnings(request.since, served), ...told]);
       return work(served, signal);
     });
     // The reads may have found damage.
@@ -112,124 +102,52 @@ async function backUp(client: ControlClient, request: Wish, options: BackupOptio
   };
   // Without a command to run, we cannot know whether the disks were read. So do not record a backup.
   if (run === undefined) return void (await read(untilInterrupted(options)));
-  return recorded(client, domain, async () => {
+  await recorded(client, domain, async () => {
     const backup = await read(forEachDisk(run));
     process.stderr.write(`${pointText(backup)} was read${freezeText(backup)}\n`);
     return backup;
   });
 }
 
-/** Runs a backup, and tells the daemon how it has ended, for `show`, `status` and the metrics. */
-async function recorded(
-  client: ControlClient,
-  domain: string,
-  work: () => Promise<Backup & { folder?: string }>,
-): Promise<void> {
-  // Ignore the error: the daemon is down, and that does not change the backup's result.
-  const note = (params: Api["note-backup"]["params"]): Promise<unknown> =>
-    client.call("note-backup", params).catch(() => undefined);
-  const beganAt = new Date().toISOString();
-  const { point, takenAt, isCurrent, folder, ...backup } = await work().catch(async (error: unknown) => {
-    await note({ domain, failure: describeFailure(error, "").message.slice(0, 1000) });
-    throw error;
-  });
-  const currentAt = isCurrent && beganAt > takenAt ? beganAt : takenAt;
-  await note({ domain: backup.domain, made: { point, takenAt, currentAt, ...(folder && { folder }) } });
-}
-
-/**
- * Runs `work` while the daemon serves the disks. Resolves when the daemon confirms that all reads came from one
- * snapshot. If the daemon ends the backup early, `work`'s signal is aborted, and this rejects with the daemon's reason.
- */
-async function reading(
-  client: ControlClient,
-  { domain, point, since, quiesce }: Wish,
-  work: Work,
-): Promise<Backup> {
-  const id = randomUUID();
-  const served = Promise.withResolvers<Backup>();
-  const over = new AbortController();
-  const params = {
-    id,
-    domain,
-    ...(point !== undefined && { point }),
-    ...(since !== undefined && { since }),
-    ...(quiesce && { quiesce }),
-  };
-  const confirmed = client.call("backup", params, { onEvent: served.resolve });
-  void confirmed.catch(served.reject).finally(() => over.abort());
-  const backup = await served.promise;
-  if (since !== undefined && backup.since === undefined)
-    process.stderr.write(
-      `sojourn: it is not known here what has changed since ${printable(since.split("@")[0]!)}, so every block counts as changed${backup.whyWhole === undefined ? "" : `: ${printable(backup.whyWhole)}`}\n`,
-    );
-  const [done] = await Promise.allSettled([work(backup, over.signal)]);
-  const wasEnded = over.signal.aborted;
-  // Ignore a failure of `end-backup`: `confirmed` rejects with the same error.
-  await client.call("end-backup", { id }).catch(() => undefined);
-  const { notes } = await confirmed;
-  if (done.status === "rejected") throw done.reason;
-  if (wasEnded)
-    throw new NodeError("BACKUP_CUT_SHORT", { domain: backup.name, reason: "another program has ended it" });
-  return { ...backup, ...(notes && { notes }) };
-}
-
+/** On this host, the command opens the folder itself, with its user's permissions. */
 async function toFolder(
   client: ControlClient,
-  request: Wish,
-  options: BackupOptions & { folder: string },
-): Promise<Backup> {
-  const { BackupFolder } = await import("../archive/backup/backup-folder.ts");
-  const folder = await BackupFolder.open(options.folder);
-  try {
-    const line = new ProgressLine(`check of ${folder.path}`);
-    const checkedBytes = await folder
-      .scrub({ isWhole: options.check === true, nowMs: Date.now(), onRead: line.byteCounter() })
-      .finally(() => line.end());
-    let readBytes = 0;
-    const base = folder.base;
-    const backup = await reading(client, { ...request, since: base && pointId(base) }, async (served) => {
-      if (!options.replaceNewer) folder.spareNewer(served);
-      readBytes = await folder.read(served);
-    });
-    const notes = [...(backup.notes ?? []), ...(await folder.commit(backup))];
-    const { domain, name, point, takenAt, since, whyWhole, isFrozen, notFrozen } = backup;
-    const what = since === undefined ? "the whole disks" : `what has changed since ${printable(since)}`;
-    const result = {
-      domain,
-      name,
-      point,
-      takenAt,
-      since,
-      whyWhole,
-      isFrozen,
-      notFrozen,
-      folder: folder.path,
-      readBytes,
-      checkedBytes,
-    };
-    if (!options.json) warn(notes);
-    printResult(
-      options,
-      { ...result, ...(notes.length > 0 && { notes }) },
-      () =>
-        `${printable(folder.path)} has ${pointText(backup)}; read ${what}, ${formatSize(readBytes)}${freezeText(backup)}\n`,
-    );
-    return backup;
-  } catch (error) {
-    throw folder.explained(error);
-  } finally {
-    await folder.close();
-  }
+  domain: string,
+  options: BackupOptions & { to: string },
+): Promise<void> {
+  const { to, on: onHost, point, quiesce, check, replaceNewer } = options;
+  const request = {
+    domain,
+    ...(point !== undefined && { point }),
+    ...(quiesce && { quiesce }),
+    ...(check && { check }),
+    ...(replaceNewer && { replaceNewer }),
+  };
+  const { ownerName, hasCopy } = await locate(client, domain);
+  const there = onHost ?? (hasCopy ? undefined : ownerName);
+  const line = new ProgressLine(`check of ${to}`);
+  const onEvent = ({ checkedBytes }: { checkedBytes: number }): void =>
+    line.show(() => `${formatSize(checkedBytes)} read`);
+  const run = async (): Promise<FolderBackup> => {
+    if (there !== undefined)
+      return client.call("backup-to", { ...request, folder: pathOn(there, to) }, { onHost, onEvent });
+    const { backUpToFolder } = await import("../archive/backup/folder-run.ts");
+    return backUpToFolder(client, { ...request, folder: to }, { onEvent, onChecked: () => line.end(), warn });
+  };
+  const backup = await run().finally(() => line.end());
+  const { folder, since, readBytes, notes } = backup;
+  const what = since === undefined ? "the whole disks" : `what has changed since ${printable(since)}`;
+  if (!options.json) warn(notes);
+  printResult(
+    options,
+    backup,
+    () =>
+      `${printable(folder)} has ${pointText(backup)}; read ${what}, ${formatSize(readBytes)}${freezeText(backup)}\n`,
+  );
 }
 
 function warn(notes: readonly string[] = []): void {
   for (const note of notes) process.stderr.write(`sojourn: ${printable(note)}\n`);
-}
-
-/** Identifies a recovery point uniquely. Its name is not enough: a host whose data folder was restored reuses names. */
-function pointId({ point, takenAt }: Pick<Backup, "point" | "takenAt">): string {
-  return `${point}@${takenAt}`;
 }
 
 /** Returns the disks and their base images. An image refers to its base by the file name `NAME.FORMAT`. */
@@ -276,11 +194,11 @@ function untilInterrupted(options: ApiOptions): Work {
   };
 }
 
-function freezeText({ isFrozen, notFrozen }: Backup): string {
+function freezeText({ isFrozen, notFrozen }: Backup | FolderBackup): string {
   if (isFrozen === undefined) return "";
   return `; its file systems were ${isFrozen ? "" : "not "}frozen${notFrozen === undefined ? "" : `: ${printable(notFrozen)}`}`;
 }
 
-function pointText({ name, point, takenAt }: Backup): string {
+function pointText({ name, point, takenAt }: Backup | FolderBackup): string {
   return `point ${point} of ${printable(name)} (${takenAt.slice(0, 19).replace("T", " ")} UTC)`;
 }

@@ -3,11 +3,12 @@
 import { spawn } from "node:child_process";
 import { once } from "node:events";
 import { connect } from "node:net";
+import type { Duplex } from "node:stream";
 import type { Command } from "commander";
-import { NodeError } from "../errors/errors.ts";
-import { traitsOf } from "../hypervisors/kinds.ts";
-import { type ApiOptions, addCommand, addressOption } from "./command.ts";
-import { type GuestHere, guestHere } from "./guest-here.ts";
+import type { ControlClient } from "../contract/client.ts";
+import { consoleOf } from "../hypervisors/guest-console.ts";
+import { type ApiOptions, addCommand, addressOption, withClient } from "./command.ts";
+import { openFarStream } from "./far-stream.ts";
 import { printable } from "./output.ts";
 
 /** The key that ends the console: Ctrl-], as in `xl console` and `virsh console`. */
@@ -22,16 +23,23 @@ export function addConsole(program: Command): void {
   )
     .alias("attach")
     .argument("<vm>", "name or id")
-    .action(async (domain: string, options: ApiOptions) => {
-      const guest = await guestHere(options, domain);
-      if (guest.state !== "running") {
-        throw new NodeError("DOMAIN_STATE", { domain: guest.name, state: guest.state, wanted: "running" });
-      }
-      const { hypervisor, knownAs } = guest;
-      const { consoleCommand } = traitsOf(hypervisor);
-      if (consoleCommand === undefined) await serialConsole(guest);
-      else await theirConsole(...consoleCommand, knownAs);
-    });
+    .action((domain: string, options: ApiOptions) => withClient(options, (client) => attach(client, domain)));
+}
+
+async function attach(client: ControlClient, domain: string): Promise<void> {
+  const { hostName } = await client.call("info", {});
+  const shown = await client.call("show", { domain });
+  if (shown.hostName !== hostName) {
+    const { stream, ended } = await openFarStream(client, "console", { domain: shown.id });
+    await serialConsole(shown.name, stream);
+    await ended;
+    return;
+  }
+  const found = consoleOf(shown);
+  if ("command" in found) return theirConsole(...found.command, found.knownAs);
+  const socket = connect(found.socketPath);
+  await once(socket, "connect");
+  await serialConsole(shown.name, socket);
 }
 
 async function theirConsole(command: string, ...args: readonly string[]): Promise<void> {
@@ -40,13 +48,7 @@ async function theirConsole(command: string, ...args: readonly string[]): Promis
   process.exitCode = code ?? 1;
 }
 
-async function serialConsole({ name, hypervisor, consoleSocket }: GuestHere): Promise<void> {
-  if (consoleSocket === undefined) {
-    const reason = `${name} has no serial console: ${hypervisor} guests have none, or another program started its QEMU`;
-    throw new NodeError("USAGE", { reason });
-  }
-  const socket = connect(consoleSocket);
-  await once(socket, "connect");
+async function serialConsole(name: string, socket: Duplex): Promise<void> {
   const { stdin, stdout, stderr } = process;
   if (stdin.isTTY) {
     // In raw mode, every key reaches the guest at once, including Ctrl-C.
@@ -54,6 +56,7 @@ async function serialConsole({ name, hypervisor, consoleSocket }: GuestHere): Pr
     stderr.write(`connected to ${printable(name)}; Ctrl-] ends this, and the guest goes on\r\n`);
   }
   stdin.on("data", (typed: Buffer) => {
+    if (socket.writableEnded) return;
     const end = stdin.isTTY ? typed.indexOf(ESCAPE) : -1;
     socket.write(end < 0 ? typed : typed.subarray(0, end));
     if (end >= 0) socket.end();

@@ -5,16 +5,15 @@ import { once } from "node:events";
 import { Transform } from "node:stream";
 import { StringDecoder } from "node:string_decoder";
 import type { Command } from "commander";
-import { traitsOf } from "../hypervisors/kinds.ts";
+import type { ControlClient } from "../contract/client.ts";
+import { DAEMONS_LOG, logArguments } from "../hypervisors/guest-console.ts";
 import { printableLines } from "../system/printable.ts";
 import { integer } from "./arguments.ts";
-import { type ApiOptions, addCommand, addressOption } from "./command.ts";
-import { guestHere } from "./guest-here.ts";
+import { type ApiOptions, addCommand, addressOption, withClient } from "./command.ts";
+import { openFarStream } from "./far-stream.ts";
 import { UsageError } from "./output.ts";
 
 type LogsOptions = ApiOptions & { follow?: boolean; tail?: number };
-
-const DAEMONS_LOG = "the daemon's own log: `journalctl -u sojourn`";
 
 export function addLogs(program: Command): void {
   addressOption(
@@ -28,21 +27,29 @@ export function addLogs(program: Command): void {
     .option("-n, --tail <lines>", "only the last lines", integer({ min: 0 }))
     .action(async (domain: string | undefined, options: LogsOptions) => {
       if (domain === undefined) throw new UsageError(`which VM? ${DAEMONS_LOG}`);
-      const { name, hypervisor, log } = await guestHere(options, domain);
-      if (log === undefined) {
-        const { consoleLog } = traitsOf(hypervisor);
-        const how = consoleLog === undefined ? "" : `; ${consoleLog.remedy}`;
-        throw new UsageError(`there is no log of ${name}'s console${how}; ${DAEMONS_LOG}`);
-      }
-      const { tail, follow } = options;
-      const args = ["-n", tail === undefined ? "+1" : `${tail}`, ...(follow ? ["-F"] : []), "--", log];
-      // A guest must not control the terminal. A pipe or a file gets its bytes unchanged.
-      const output = process.stdout.isTTY ? "pipe" : "inherit";
-      const child = spawn("tail", args, { stdio: ["inherit", output, "inherit"] });
-      child.stdout?.pipe(guestText()).pipe(process.stdout);
-      const [code] = (await once(child, "close")) as [number | null];
-      process.exitCode = code ?? 0;
+      await withClient(options, (client) => printLog(client, domain, options));
     });
+}
+
+async function printLog(client: ControlClient, domain: string, { tail, follow }: LogsOptions): Promise<void> {
+  const part = { ...(tail !== undefined && { tail }), ...(follow && { follow }) };
+  const { hostName, dataDir } = await client.call("info", {});
+  const shown = await client.call("show", { domain });
+  // A guest must not control the terminal. A pipe or a file gets its bytes unchanged.
+  const { isTTY } = process.stdout;
+  if (shown.hostName !== hostName) {
+    const { stream, ended } = await openFarStream(client, "logs", { domain: shown.id, ...part });
+    const output = isTTY ? stream.pipe(guestText()) : stream;
+    output.pipe(process.stdout);
+    // The reader of a pipe may end first, as `head` does.
+    await Promise.race([Promise.all([ended, once(stream, "close")]), once(process.stdout, "error")]);
+    return;
+  }
+  const args = await logArguments(shown, { dataDir, ...part });
+  const child = spawn("tail", args, { stdio: ["inherit", isTTY ? "pipe" : "inherit", "inherit"] });
+  child.stdout?.pipe(guestText()).pipe(process.stdout);
+  const [code] = (await once(child, "close")) as [number | null];
+  process.exitCode = code ?? 0;
 }
 
 const ESCAPE = "\x1b";

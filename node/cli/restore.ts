@@ -3,8 +3,8 @@
 import { randomUUID } from "node:crypto";
 import type { Command } from "commander";
 import { toType } from "../../protocol/command-text.ts";
-import { lastingPath } from "../config/typed-paths.ts";
-import type { Api, BandwidthRule, Restored, RestoreNews } from "../contract/api.ts";
+import { lastingPath, typedPath } from "../config/typed-paths.ts";
+import type { Api, BandwidthRule, NamedHost, Restored, RestoreNews } from "../contract/api.ts";
 import type { ControlClient } from "../contract/client.ts";
 import { NodeError } from "../errors/errors.ts";
 import { type CloseLater, closing } from "../system/closing.ts";
@@ -12,6 +12,7 @@ import { formatSize } from "../system/sizes.ts";
 import { bandwidth } from "./arguments.ts";
 import { type ApiOptions, addApiCommand, printResult, withClient } from "./command.ts";
 import { tellingWhatGoesOn } from "./interrupted.ts";
+import { locate, pathOn } from "./other-host.ts";
 import { printable, UsageError } from "./output.ts";
 import { ProgressLine } from "./progress-line.ts";
 import { isTerminal, isYes } from "./question.ts";
@@ -22,6 +23,7 @@ type RestoreOptions = ApiOptions & {
   on?: string;
   bandwidth?: BandwidthRule[];
   as?: string;
+  to?: string;
   force?: boolean;
   salvage?: boolean;
   yes?: boolean;
@@ -46,13 +48,14 @@ export function addRestore(program: Command): void {
       bandwidth,
     )
     .option("--as <name>", "create a new VM of this name on this host, and leave the VM itself alone")
+    .option("--to <host>", "create the VM on that host instead of this one; --from is then a folder there")
     .option("--force", "power a running VM off, instead of shutting it down")
     .option("--salvage", "with --from: restore a damaged backup as it is, and name what is damaged")
     .option("--yes", "do not ask before the VM is overwritten")
     .option("--dry-run", "only say what would be lost")
     .addHelpText(
       "after",
-      "\nThe VM is off afterwards. Its state from before is kept on this host until `sojourn purge` deletes it.",
+      "\nThe VM is off afterwards. Its state from before is kept on its host until `sojourn purge` deletes it.",
     )
     .action(async (domain: string, options: RestoreOptions) => {
       const { from, point, on, as, force } = options;
@@ -65,18 +68,33 @@ export function addRestore(program: Command): void {
       const params = {
         id: randomUUID(),
         domain,
-        ...(from !== undefined && { from: await lastingPath(from) }),
         ...(point !== undefined && { point }),
         ...(on !== undefined && { host: on }),
         ...(options.bandwidth && { bandwidth: options.bandwidth }),
         ...(as !== undefined && { as }),
         ...(force && { force }),
       };
-      return withClient(options, (client) => closing((later) => restore(client, { params, options, later })));
+      if (from !== undefined) typedPath(from);
+      return withClient(options, async (client) => {
+        const whole = { ...params, ...(await folderParams(client, domain, options)) };
+        await closing((later) => restore(client, { params: whole, options, later }));
+      });
     });
 }
 
 type Restore = { params: Api["restore"]["params"]; options: RestoreOptions; later: CloseLater };
+
+/** On this host, the command opens the folder itself, with its user's permissions. */
+async function folderParams(
+  client: ControlClient,
+  domain: string,
+  { from, to, as, salvage = false }: RestoreOptions,
+): Promise<Pick<Restore["params"], "from" | "daemonReads">> {
+  if (from === undefined) return {};
+  const there = to ?? (as === undefined ? (await locate(client, domain)).ownerName : undefined);
+  if (there === undefined) return { from: await lastingPath(from) };
+  return { from: pathOn(there, from), daemonReads: { isSalvage: salvage } };
+}
 
 async function restore(client: ControlClient, { params, options, later }: Restore): Promise<void> {
   const { offerFile } = await import("../data/export/file-link.ts");
@@ -85,16 +103,22 @@ async function restore(client: ControlClient, { params, options, later }: Restor
   const search = new ProgressLine(`search for damage in ${params.from}`);
   later({ close: () => search.end() });
   const opening = { dataDir, isSalvage: options.salvage === true, onRead: search.byteCounter() };
-  const folder = params.from === undefined ? undefined : await openFolder(params.from, later, opening);
+  const own = params.daemonReads === undefined ? params.from : undefined;
+  const folder = own === undefined ? undefined : await openFolder(own, later, opening);
   search.end();
   const line = new ProgressLine(`restore of ${params.domain}`);
   const planned = Promise.withResolvers<Restored>();
   const onEvent = (news: RestoreNews): void => {
-    if ("socket" in news) later({ close: offerFile(news.socket, folder!) });
-    else if ("plan" in news) planned.resolve(news.plan);
+    if ("socket" in news) {
+      if (folder !== undefined) later({ close: offerFile(news.socket, folder) });
+    } else if ("plan" in news) planned.resolve(news.plan);
     else line.show(() => `${formatSize(news.doneBytes)} of ${formatSize(news.totalBytes)}`);
   };
-  const done = client.call("restore", params, { onEvent });
+  let there: NamedHost | undefined;
+  const onForwarded = (host: NamedHost): void => {
+    there = host;
+  };
+  const done = client.call("restore", params, { onEvent, onForwarded, onHost: options.to });
   done.catch(planned.reject);
   const plan = await planned.promise;
   if (!options.json) process.stdout.write(planText(plan));
@@ -103,7 +127,7 @@ async function restore(client: ControlClient, { params, options, later }: Restor
   const isConfirmed = needsConsent
     ? canAsk && (await isYes(`${plan.isNew ? "Restore" : "Overwrite"} ${printable(plan.name)}?`))
     : !options.dryRun;
-  await client.call("confirm-restore", { id: params.id, isConfirmed });
+  await client.call("confirm-restore", { id: params.id, isConfirmed }, { onHost: there?.host });
   const result = await (isConfirmed
     ? tellingWhatGoesOn(
         () => interruptedText(plan),
@@ -116,7 +140,8 @@ async function restore(client: ControlClient, { params, options, later }: Restor
       await folder?.refuseDamaged();
       throw error;
     });
-  if (result.isDone || options.dryRun) return printResult(options, result, () => resultText(result, plan));
+  if (result.isDone || options.dryRun)
+    return printResult(options, result, () => resultText(result, plan, there));
   if (!canAsk)
     throw new UsageError(
       `${plan.name} would lose ${plan.losses[0]}; nothing was changed. Add --yes to restore it`,
@@ -138,15 +163,20 @@ function planText({ name, point, takenAt, from, isNew, losses, notes }: Restored
   return linesOf([head, ...losses.map((loss) => `  - ${loss}`), ...notes.map((note) => `note: ${note}`)]);
 }
 
-function resultText({ name, isDone, notes, replaced, unkept }: Restored, plan: Restored): string {
+function resultText(
+  { name, isDone, notes, replaced, unkept }: Restored,
+  plan: Restored,
+  there?: NamedHost,
+): string {
   if (!isDone) return "nothing was changed\n";
+  const purge = there ? toType`sojourn purge ${name} --on ${there.hostName}` : toType`sojourn purge ${name}`;
   const lack =
     unkept === undefined ? "" : ` only in part, without what the guest wrote to ${unkept.join(", ")}`;
   const kept =
     replaced === undefined
       ? []
       : [
-          `its state from before is kept${lack}: ${toType`sojourn restore ${name} --from ${replaced}`} brings it back, ${toType`sojourn purge ${name}`} deletes it, with the VM's other left-over files`,
+          `its state from before is kept${lack}: ${toType`sojourn restore ${name} --from ${replaced}`} brings it back, ${purge} deletes it, with the VM's other left-over files`,
         ];
   return linesOf([
     ...notes.filter((note) => !plan.notes.includes(note)).map((note) => `note: ${note}`),

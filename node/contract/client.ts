@@ -14,6 +14,8 @@ export type CallOptions<M extends ApiMethod> = {
   onEvent?: (event: ApiEvent<M>) => void;
   /** The name or id of the host that is to carry the method out, if its contract lets the daemon forward it. */
   onHost?: string | undefined;
+  /** Called before each event and before the result, if they come from another host. */
+  onForwarded?: (host: NamedHost) => void;
   /**
    * Aborting this signal ends the client's wait for the answer. The daemon is not told, and continues with the call.
    * It notices only when the whole connection closes.
@@ -27,6 +29,7 @@ type ExplainRefusal = (method: ApiMethod, params: unknown) => Promise<Error | un
 type PendingCall = {
   method: ApiMethod;
   onEvent: (event: unknown) => void;
+  onForwarded: ((host: NamedHost) => void) | undefined;
   resolve: (result: unknown) => void;
   reject: (error: Error) => void;
 };
@@ -85,13 +88,13 @@ export class ControlClient {
     params: Api[M]["params"],
     options: CallOptions<M> = {},
   ): Promise<Api[M]["result"]> {
-    const { onEvent, onHost, signal } = options;
+    const { onEvent, onForwarded, onHost, signal } = options;
     signal?.throwIfAborted();
     if (this.#ended !== undefined) throw controlError({ code: "CONTROL_CONNECTION_LOST", method });
     const id = this.#nextId++;
     const answer = new Promise<unknown>((resolve, reject) => {
       const onAnyEvent = (event: unknown): void => onEvent?.(event as ApiEvent<M>);
-      this.#pending.set(id, { method, onEvent: onAnyEvent, resolve, reject });
+      this.#pending.set(id, { method, onEvent: onAnyEvent, onForwarded, resolve, reject });
     });
     const onAbort = (): void => this.#pending.get(id)?.reject(signal?.reason);
     signal?.addEventListener("abort", onAbort, { once: true });
@@ -137,8 +140,10 @@ export class ControlClient {
     // The call is no longer pending if the client has aborted it.
     const pending = this.#pending.get(response.id);
     if (pending === undefined) return;
-    if (response.forwardedTo !== undefined && !("error" in response))
+    if (response.forwardedTo !== undefined && !("error" in response)) {
       this.onForwarded?.(response.forwardedTo);
+      pending.onForwarded?.(response.forwardedTo);
+    }
     if ("event" in response) deliver(pending, response.event);
     else if ("result" in response) pending.resolve(response.result);
     else pending.reject(new ApiError(response.error));

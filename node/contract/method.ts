@@ -19,6 +19,8 @@ export type Forwarding<Params = never> = {
   to: "named" | "owner" | "by-handler";
   /** With `owner`: whether these parameters mean this host, wherever the VM is. */
   staysHere?(params: Params): boolean;
+  /** A second call with the same parameters does no harm. Such a method needs no ticket, which saves a round trip. */
+  isRepeatable?: true;
 };
 
 export const TO_OWNER = { needs: ["admin"], to: "owner" } as const;

@@ -4,6 +4,7 @@ import type { MethodDefinition } from "./method.ts";
 import { backupMethods } from "./methods/backups.ts";
 import { checkMethods } from "./methods/checks.ts";
 import { clusterMethods } from "./methods/cluster.ts";
+import { consoleMethods } from "./methods/consoles.ts";
 import { domainMethods } from "./methods/domains.ts";
 import { drainMethods } from "./methods/drain.ts";
 import { exportMethods } from "./methods/export.ts";
@@ -20,6 +21,7 @@ export const METHODS = {
   ...backupMethods,
   ...checkMethods,
   ...clusterMethods,
+  ...consoleMethods,
   ...exportMethods,
   ...domainMethods,
   ...drainMethods,

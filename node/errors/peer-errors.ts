@@ -57,6 +57,12 @@ export const PEER_ERRORS = {
       `${host} runs an older release of Sojourn, which does not take this command from other hosts; nothing was done`,
     ({ host }) => `update Sojourn on ${host}; or run this on ${host}`,
   ),
+  CONSOLE_FAILED: entry<{ domain: string; reason: string }>(
+    1,
+    "The program that reads a guest's console or its log for another host has failed.",
+    ({ domain, reason }) => `the console of ${domain} cannot be read: ${reason}`,
+    () => "run this on the VM's host",
+  ),
   COMMAND_UNANSWERED: entry<{ host: string; reason: string }>(
     4,
     "The connection was lost before the other host had answered; it may have carried out the command.",

@@ -3,15 +3,31 @@
  * the previous one ended.
  */
 
-import { mkdir, rm, writeFile } from "node:fs/promises";
+import { spawn } from "node:child_process";
+import { randomUUID } from "node:crypto";
+import { appendFile, mkdir, rm, writeFile } from "node:fs/promises";
 import { join } from "node:path";
+import { createInterface } from "node:readline";
 import { afterAll, beforeAll, describe, expect, test } from "vitest";
+import { isFolderLocked } from "../../node/archive/backup/folder-lock.ts";
 import { hostPaths } from "../../node/config/host-paths.ts";
 import type { AuditEntry, HistoryRow, HopReport, Migration, Status } from "../../node/contract/api.ts";
+import { ControlClient } from "../../node/contract/client.ts";
 import { WasmHypervisor } from "../../node/test-guest/wasm-hypervisor.ts";
 import { Cluster, type ClusterHost } from "../../testnet/harness/cluster.ts";
+import { environmentOf } from "../../testnet/harness/executable.ts";
 import { until } from "../../testnet/harness/waiting.ts";
-import { createDomain, expectUnharmed, refusal, sojourn, sojournJson } from "./hosts.ts";
+import { EXECUTABLE } from "../node/cli/run-sojourn.ts";
+import {
+  createDomain,
+  expectUnharmed,
+  refusal,
+  sendPoints,
+  sha256,
+  sojourn,
+  sojournJson,
+  vbdPath,
+} from "./hosts.ts";
 
 let cluster: Cluster;
 let alpha: ClusterHost;
@@ -131,6 +147,127 @@ describe("when a user types a command for a domain on another host", () => {
     // Alpha's audit log must have no further line for the arrival of `web`. A user of alpha has requested this
     // migration, so the log already has a line for the request.
     expect(await movesIn(alpha)).toHaveLength(4);
+  });
+});
+
+describe("with `allow --admin`", () => {
+  const folder = (): string => join(beta.dataDir, "..", "backup-of-db");
+  const changesOn = async (host: ClusterHost): Promise<string[]> =>
+    (await host.call("audit", { domain: "db" }))
+      .filter(({ result }) => result === "done")
+      .map(({ change }) => change);
+
+  beforeAll(async () => {
+    await createDomain(beta, "db");
+    await until("alpha knows of db", async () =>
+      (await alpha.call("list", {})).find(({ name }) => name === "db"),
+    );
+  });
+
+  test("a VM is replicated, labelled and resized from a host that does not have it", async () => {
+    const { remedy } = await refusal(alpha, ["label", "db", "tier=back"], "COMMANDS_NOT_TAKEN");
+    expect(remedy).toContain("`sojourn allow alpha --admin` on beta");
+    for (const host of [beta, gamma]) await sojournJson(host, "allow", "alpha", host.name, "--admin");
+    expect(await sojourn(alpha, "label", "db", "tier=back")).toMatchObject({ code: 0, stderr: "on beta:\n" });
+    await sojournJson(alpha, "protect", "db", "--on", "gamma");
+    await sojournJson(alpha, "protect", "db", "--auto", "--every", "1h");
+    const { vbds } = await beta.call("show", { domain: "db" });
+    await sojournJson(alpha, "resize", "db", vbds[0]!.name, "40MiB");
+    await sendPoints(beta, "db");
+    for (const host of [alpha, beta])
+      expect(await changesOn(host)).toEqual(expect.arrayContaining(["label", "protect", "resize"]));
+  });
+
+  test("a token with the role operate changes it over HTTP, and one with the role view does not", async () => {
+    const { url } = await sojournJson<{ url: string }>(alpha, "ui");
+    const put = async (role: "view" | "operate"): Promise<number> => {
+      const { token } = await alpha.call("token-create", { name: role, role });
+      const headers = { authorization: `Bearer ${token}`, "content-type": "application/json" };
+      const address = new URL("/api/v1/domains/db/replication/gamma", url);
+      return (await fetch(address, { method: "PUT", headers, body: '{"keep":3}' })).status;
+    };
+    expect([await put("view"), await put("operate")]).toEqual([403, 200]);
+    expect((await beta.call("points", { domain: "db" }))[0]).toMatchObject({ keep: 3 });
+  });
+
+  test("`logs` prints the log on the VM's host, and Ctrl-C ends `logs --follow` there", async () => {
+    const { id } = await beta.call("show", { domain: "db" });
+    const log = join(beta.dataDir, "run", id, "console.log");
+    const text = Array.from({ length: 40_000 }, (_, line) => `line ${line}\n`).join("");
+    await writeFile(log, text);
+    expect(await sojourn(alpha, "logs", "db")).toEqual({ code: 0, stdout: text, stderr: "on beta:\n" });
+    const env = { ...environmentOf(), SOJOURN_ADDR: alpha.socketPath };
+    const child = spawn(process.execPath, [EXECUTABLE, "logs", "db", "-f", "-n", "1"], { env });
+    const lines = createInterface({ input: child.stdout })[Symbol.asyncIterator]();
+    expect((await lines.next()).value).toBe("line 39999");
+    await appendFile(log, "more\n");
+    expect((await lines.next()).value).toBe("more");
+    child.kill("SIGINT");
+    await until(
+      "beta has ended it",
+      async () => (await changesOn(beta)).filter((each) => each === "logs")[1],
+    );
+  });
+
+  test("the VM's host backs it up and restores it, with a folder of its own", async () => {
+    expect((await refusal(alpha, ["backup", "db", "--to", "here"], "USAGE")).message).toContain(
+      "absolute path",
+    );
+    const missing = await refusal(alpha, ["backup", "db", "--to", join(folder(), "a/b")], "FILE_UNUSABLE");
+    expect(missing.message).toMatch(/^on beta: /);
+    await sojournJson(alpha, "stop", "db");
+    expect(await sojournJson(alpha, "backup", "db", "--to", folder())).not.toHaveProperty("since");
+    const saved = sha256(await vbdPath(beta, "db"));
+    expect((await beta.call("show", { domain: "db" })).backup?.last).toMatchObject({
+      hostName: "beta",
+      folder: folder(),
+    });
+    expect(await sojournJson(alpha, "backup", "db", "--to", folder())).toMatchObject({ readBytes: 0 });
+    await sojournJson(alpha, "start", "db");
+    await until(
+      "the guest has written",
+      async () => sha256(await vbdPath(beta, "db")) !== saved || undefined,
+    );
+    expect(await sojourn(alpha, "restore", "db", "--from", folder())).toMatchObject({ code: 2 });
+    const restored = await sojourn(alpha, "restore", "db", "--from", folder(), "--yes");
+    expect(restored).toMatchObject({
+      code: 0,
+      stdout: expect.stringContaining("`sojourn purge db --on beta`"),
+    });
+    expect(sha256(await vbdPath(beta, "db"))).toBe(saved);
+    expect((await sojourn(alpha, "purge", "db", "--on", "beta")).stdout).toContain("deleted ");
+    for (const host of [alpha, beta])
+      expect(await changesOn(host)).toEqual(
+        expect.arrayContaining(["backup-to", "restore", "remove-left-over"]),
+      );
+  });
+
+  test("a restore that was interrupted at its question leaves the folder unlocked", async () => {
+    const client = await ControlClient.connect({ socketPath: alpha.socketPath });
+    const params = { id: randomUUID(), domain: "db", from: folder(), daemonReads: { isSalvage: false } };
+    await new Promise((onEvent, reject) => client.call("restore", params, { onEvent }).catch(reject));
+    expect(await isFolderLocked(folder())).toBe(true);
+    await client.close();
+    await until("the folder is free", async () => !(await isFolderLocked(folder())) || undefined);
+  });
+
+  test("`restore --as` and `destroy --purge` mean this host, unless another one is named", async () => {
+    const hostOf = async (host: ClusterHost, domain: string) =>
+      (await host.call("show", { domain })).hostName;
+    await sojournJson(alpha, "restore", "db", "--from", folder(), "--as", "near");
+    await sojournJson(alpha, "restore", "db", "--from", folder(), "--as", "far", "--to", "gamma");
+    expect([await hostOf(alpha, "near"), await hostOf(gamma, "far")]).toEqual(["alpha", "gamma"]);
+    await refusal(alpha, ["destroy", "db", "--purge", "--only-copy"], "DOMAIN_ELSEWHERE");
+    await sojournJson(alpha, "end", "replication", "db");
+    await sojournJson(alpha, "destroy", "db", "--purge", "--on", "gamma");
+    expect(await hostOf(beta, "db")).toBe("beta");
+    await sojournJson(alpha, "backup", "db", "--forget");
+    for (const [name, host] of [
+      ["near", "alpha"],
+      ["far", "gamma"],
+      ["db", "beta"],
+    ] as const)
+      await sojournJson(alpha, "destroy", name, "--purge", "--only-copy", "--on", host);
   });
 });
 

@@ -87,7 +87,7 @@ test("the remedies lead through `revoke` to the VM under its name, and its backu
   const { domain } = await sojournJson<Restored>(beta, ...restoring("web"));
   expect(sha256(await vbdPath(beta, "web"))).toBe(sha256(join(folderOf("web"), "root.raw")));
   for (const host of [beta, gamma]) await untilNamed(host, "web", [domain!]);
-  await refusal(gamma, restoring("web"), "DOMAIN_ELSEWHERE");
+  await refusal(gamma, restoring("web"), "COMMANDS_NOT_TAKEN");
   await beta.call("start", { domain: "web" });
   await beta.call("migrate", { domain: "web", to: "gamma" });
   expect(await backUp(gamma, "web")).toMatchObject({ domain });

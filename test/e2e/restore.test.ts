@@ -111,7 +111,7 @@ test("a running VM goes back to a backup; the replaced state is kept, and a migr
     notes: [expect.stringContaining("is shut down")],
   });
   await expectUnharmed(alpha, "web");
-  await refusal(beta, ["restore", "web", "--from", folder, "--yes"], "DOMAIN_ELSEWHERE");
+  await refusal(beta, ["restore", "web", "--from", folder, "--yes"], "COMMANDS_NOT_TAKEN");
 
   // The copy that the migration has left is no backup of the VM, and must not replace a newer one either.
   expect((await refusal(beta, ["backup", "web", "--to", folder], "BACKUP_REFUSED")).remedy).toContain(
@@ -338,9 +338,9 @@ test("a backup that is typed on a host without the VM's data is no failed backup
   await until("beta knows of it", async () =>
     (await beta.call("list", {})).find(({ name }) => name === "solo"),
   );
-  await refusal(beta, ["backup", "solo", "--to", inFolder("of-solo")], "DOMAIN_ELSEWHERE");
+  await refusal(beta, ["backup", "solo", "--to", inFolder("of-solo")], "COMMANDS_NOT_TAKEN");
   const unmounted = ["backup", "solo", "--to", inFolder("unmounted/solo")];
-  await refusal(beta, unmounted, "FILE_UNUSABLE");
+  await refusal(beta, unmounted, "COMMANDS_NOT_TAKEN");
   for (const host of [alpha, beta])
     expect(await host.call("show", { domain: "solo" })).not.toHaveProperty("backup");
   await refusal(alpha, unmounted, "FILE_UNUSABLE");

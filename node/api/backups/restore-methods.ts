@@ -6,14 +6,16 @@ import { untilAborted } from "../../../storage/turns.ts";
 import type { Api, ApiCall, ApiHandlers, Restored } from "../../contract/api.ts";
 import { NodeError } from "../../errors/errors.ts";
 import { nodeErrorOf } from "../../errors/told-errors.ts";
+import { resultOf } from "../../ipc/folder-side.ts";
 import type { RestoreOrigin, RestoreSide } from "../../ipc/restore-side.ts";
 import type { ApiDeps } from "../deps.ts";
 import { doubtNotes } from "../doubt-notes.ts";
 import { toldOff } from "../failover/failover-commands.ts";
-import { domainHere, hostCalled, hostNameOf } from "../names.ts";
+import { domainHere, hostCalled, hostNameOf, liveOwner } from "../names.ts";
 import { protectNew } from "../replication/replication-methods.ts";
 import { roughly } from "../words.ts";
 import { endingWith } from "./backup-methods.ts";
+import { FolderProcess } from "./folder-process.ts";
 import { makeWayFor, targetOf } from "./restore-target.ts";
 
 type Params = Api["restore"]["params"];
@@ -21,6 +23,8 @@ type Run = {
   params: Params;
   call: ApiCall<"restore">;
   restores: RestoreSide;
+  /** The process that has the backup folder open, unless the client has. */
+  folder: FolderProcess | undefined;
   /** Resolves with the user's answer to the plan. */
   answer: Promise<boolean>;
   pointsOf(domain: string): Promise<Api["points"]["result"]>;
@@ -40,6 +44,7 @@ export function restoreHandlers(
   return {
     restore: async (params, call) => {
       const { id } = params;
+      await using folder = await openedFolder(deps, params, call.signal);
       if (waiting.has(id))
         throw new NodeError("USAGE", { reason: `another operation already uses the id ${id}` });
       const { restores } = deps.data();
@@ -54,8 +59,12 @@ export function restoreHandlers(
       try {
         return await endingWith(call.signal, {
           end: async () => (isDetached ? undefined : end()),
-          work: () => restore(deps, { params, call, restores, answer, pointsOf, detach }),
+          work: () => restore(deps, { params, call, restores, folder, answer, pointsOf, detach }),
         });
+      } catch (error) {
+        if (folder !== undefined && !call.signal.aborted)
+          resultOf(await folder.ask(call.signal, (side) => side.refuseDamaged()));
+        throw error;
       } finally {
         waiting.delete(id);
         // Ignore the error: the data process has exited, and will delete the leftover files when it restarts.
@@ -69,11 +78,33 @@ export function restoreHandlers(
   };
 }
 
+/** Has a process open the backup folder, if the client asks for that. Throws DOMAIN_ELSEWHERE, RESTORE_FOLDER. */
+async function openedFolder(
+  deps: ApiDeps,
+  { domain, from, daemonReads, as }: Params,
+  signal: AbortSignal,
+): Promise<FolderProcess | undefined> {
+  if (from === undefined || daemonReads === undefined) return undefined;
+  // The folder is one on the VM's host, so this host refuses before it looks for it.
+  if (as === undefined && (await liveOwner(deps, domain)) !== undefined) await domainHere(deps, domain);
+  await using stack = new AsyncDisposableStack();
+  const folder = stack.use(await FolderProcess.start({ dataDir: deps.dataDir, folder: from }));
+  resultOf(await folder.ask(signal, (side) => side.open(from, daemonReads)));
+  stack.move();
+  return folder;
+}
+
+async function offerFolder({ params, call, restores, folder }: Run): Promise<void> {
+  const socket = await restores.listen(params.id);
+  if (folder === undefined) call.emit({ socket });
+  else await folder.ask(call.signal, (side) => side.offer(socket));
+}
+
 async function restore(deps: ApiDeps, run: Run): Promise<Restored> {
   const { params, call, restores } = run;
   const { id, bandwidth = [] } = params;
   const origin = params.point === undefined ? "folder" : await pointOrigin(deps, run, params.point);
-  if (origin === "folder") call.emit({ socket: await restores.listen(id) });
+  if (origin === "folder") await offerFolder(run);
   const state = await restores.open(id, origin === "folder" ? origin : { ...origin, bandwidth });
   const { target, name, doubts, losses: newer = [] } = await targetOf(deps, params, state);
   const { config, losses, notes: planned } = await restores.plan(id, target);

@@ -2,11 +2,41 @@
 
 import { z } from "zod";
 import { bandwidth, domainParams, name, noParams, path, reference } from "../fields.ts";
-import { method } from "../method.ts";
-import { BackupRecord, Restored, RestoreNews } from "../schemas/backups.ts";
+import { method, TO_NAMED_HOST, TO_OWNER } from "../method.ts";
+import { BackupRecord, FolderBackup, Restored, RestoreNews } from "../schemas/backups.ts";
 import { Protection } from "../schemas/replication.ts";
 
 export const backupMethods = {
+  /**
+   * Says whether a backup or a restore has to happen on another host. A command asks this before it opens a folder
+   * itself.
+   */
+  locate: method({
+    params: domainParams,
+    result: z.strictObject({
+      ownerName: z.string().describe("the VM's host, if that is another one and is alive").exactOptional(),
+      hasCopy: z.boolean().describe("whether this host has the VM, a replica or an old copy"),
+    }),
+    audited: false,
+  }),
+  /**
+   * Backs a VM up into a folder that the daemon opens, and records the outcome. Uses this host's replica if it has one.
+   * The backup ends when the client disconnects.
+   */
+  "backup-to": method({
+    params: z.strictObject({
+      domain: reference,
+      folder: path,
+      point: reference.exactOptional(),
+      quiesce: z.boolean().describe("fail unless the guest's file systems are frozen").exactOptional(),
+      check: z.boolean().describe("check and mend the whole folder, not only a slice").exactOptional(),
+      replaceNewer: z.boolean().describe("replace the folder's backup even if it is newer").exactOptional(),
+    }),
+    event: FolderBackup.pick({ checkedBytes: true }),
+    result: FolderBackup,
+    audited: ["folder", "point", "quiesce", "check", "replaceNewer"],
+    forwarded: TO_OWNER,
+  }),
   /** Says how up to date the replicas of one of this host's VMs are. A replica's host asks this before a backup. */
   "replication-state": method({
     params: domainParams,
@@ -41,7 +71,8 @@ export const backupMethods = {
   }),
   /**
    * Restores a VM of this host, or creates one. Sends what it is going to do as an event, and waits for
-   * `confirm-restore`. The caller has the backup folder `from`, and serves its files as `sojourn restore` does.
+   * `confirm-restore`. Without `daemonReads`, the caller opens the folder `from`, and serves its files as
+   * `sojourn restore` does.
    */
   restore: method({
     params: z
@@ -49,6 +80,10 @@ export const backupMethods = {
         id: z.uuid().describe("chosen by the caller, for `confirm-restore`"),
         domain: reference,
         from: path.exactOptional(),
+        daemonReads: z
+          .strictObject({ isSalvage: z.boolean().describe("accept a damaged backup") })
+          .describe("the daemon opens the folder `from`")
+          .exactOptional(),
         point: reference.exactOptional(),
         host: reference.describe("the host that keeps `point`").exactOptional(),
         bandwidth: bandwidth.describe("limits how fast another host sends `point`").exactOptional(),
@@ -61,12 +96,18 @@ export const backupMethods = {
       ),
     event: RestoreNews,
     result: Restored,
-    audited: ["id", "from", "point", "host", "bandwidth", "as", "force"],
+    audited: ["id", "from", "daemonReads", "point", "host", "bandwidth", "as", "force"],
+    forwarded: {
+      ...TO_OWNER,
+      staysHere: ({ as, from, daemonReads }: { as?: string; from?: string; daemonReads?: object }) =>
+        as !== undefined || (from !== undefined && daemonReads === undefined),
+    },
   }),
   /** Lets a restore go on, or ends it before it has changed anything. */
   "confirm-restore": method({
     params: z.strictObject({ id: z.uuid(), isConfirmed: z.boolean() }),
     result: z.strictObject({}),
     audited: ["id", "isConfirmed"],
+    forwarded: TO_NAMED_HOST,
   }),
 };

@@ -1,6 +1,7 @@
 /** Schemas of restores, and of what is known of past backups. */
 
 import { z } from "zod";
+import { Backup } from "./trials.ts";
 import { Bytes, Seconds, Time } from "./values.ts";
 
 const Texts = z.array(z.string()).readonly();
@@ -19,6 +20,24 @@ export const Restored = z.strictObject({
   unkept: Texts.describe("the disks whose last contents that folder lacks").exactOptional(),
 });
 export type Restored = z.infer<typeof Restored>;
+
+/** The result of a backup into a folder. */
+export const FolderBackup = Backup.pick({
+  domain: true,
+  name: true,
+  point: true,
+  takenAt: true,
+  since: true,
+  whyWhole: true,
+  isFrozen: true,
+  notFrozen: true,
+  notes: true,
+}).extend({
+  folder: z.string(),
+  readBytes: Bytes,
+  checkedBytes: Bytes.describe("how much of the folder's earlier backup was checked"),
+});
+export type FolderBackup = z.infer<typeof FolderBackup>;
 
 export const RestoreNews = z.union([
   z.strictObject({ socket: z.string().describe("where the caller has to offer the folder") }),

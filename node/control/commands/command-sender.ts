@@ -8,6 +8,7 @@ import type { z } from "zod";
 import { messageOf } from "../../../protocol/errors.ts";
 import { explainIssues } from "../../../protocol/issue-words.ts";
 import type { ApiMethod } from "../../contract/api.ts";
+import { methodOf } from "../../contract/methods.ts";
 import { HOST_COMMANDS, type HostCommand } from "../../contract/schemas/commands.ts";
 import { ApiError } from "../../errors/control-errors.ts";
 import { NodeError } from "../../errors/errors.ts";
@@ -71,10 +72,8 @@ export class CommandSender {
     { method, params, by, userLeft }: Command,
     onEvent: (event: unknown) => void = () => undefined,
   ): Promise<unknown> {
-    const given = await this.#askOnce(host, { ask: "ticket" });
-    await this.#deps.versions.refuse(host);
-    if (given.say !== "ticket") throw this.#errorOf(host, given);
-    const command: Do = { ask: "do", ticket: given.ticket, method, params, by: by.slice(0, 256) };
+    const ticket = methodOf(method).forwarded?.isRepeatable ? "none" : await this.#ticket(host);
+    const command: Do = { ask: "do", ticket, method, params, by: by.slice(0, 256) };
     const said = await this.#untilAnswered(host, command, { onEvent, userLeft });
     if (said.say === "result") return said.result;
     // A host cannot read a request for a method that its version does not take from other hosts.
@@ -86,6 +85,13 @@ export class CommandSender {
   /** Stops waiting for answers. The other hosts continue their work on the commands. */
   stop(): void {
     this.#stopping.abort(new Error("this host's daemon is stopping"));
+  }
+
+  async #ticket(host: string): Promise<string> {
+    const given = await this.#askOnce(host, { ask: "ticket" });
+    await this.#deps.versions.refuse(host);
+    if (given.say !== "ticket") throw this.#errorOf(host, given);
+    return given.ticket;
   }
 
   async #untilAnswered(

@@ -119,13 +119,15 @@ export class CommandTaker {
       return { say: "error", error };
     }
     const id = randomUUID();
-    this.#tickets.set(id, { peer, madeAtMs: now, listeners: new Set(), userLeft: new AbortController() });
+    this.#tickets.set(id, unusedTicket(peer, now));
     return { say: "ticket", ticket: id };
   }
 
   /** Starts the command, unless it has been started already. Sends its progress and its answer. */
   async #follow(command: Do, connection: Connection, say: (said: Said) => Promise<void>): Promise<void> {
-    const ticket = this.#tickets.get(command.ticket);
+    const ticket = methodOf(command.method).forwarded?.isRepeatable
+      ? unusedTicket(connection.peer, this.#deps.nowMs())
+      : this.#tickets.get(command.ticket);
     if (ticket?.peer !== connection.peer || isExpired(ticket, this.#deps.nowMs()))
       return say({ say: "forgotten" });
     const listener = newestOnly((event) => say({ say: "event", event }));
@@ -216,6 +218,10 @@ function newestOnly(send: (event: unknown) => Promise<void>): (event: unknown) =
     // Ignore a lost connection: the other host asks again on a new one.
     if (!isSending) sendAll().catch(() => undefined);
   };
+}
+
+function unusedTicket(peer: string, madeAtMs: number): Ticket {
+  return { peer, madeAtMs, listeners: new Set(), userLeft: new AbortController() };
 }
 
 function isExpired({ answer, madeAtMs, endedAtMs }: Ticket, nowMs: number): boolean {

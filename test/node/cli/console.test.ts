@@ -77,8 +77,6 @@ test("`console` says why a domain has no console here, and what to do", async ()
   expect((await runSojourn(["console", "web"], daemon)).stderr).toContain("sojourn start web");
   detail = { ...detail, state: "running", hypervisor: "wasm", guest: {} };
   expect((await runSojourn(["console", "web"], daemon)).stderr).toContain("no serial console");
-  detail = { ...detail, hostName: "beta" };
-  expect((await runSojourn(["console", "web"], daemon)).stderr).toContain("run this on beta");
 });
 
 test("`logs` prints the last lines of a guest's console, or names the daemon's own log", async () => {
