@@ -506,7 +506,7 @@ function inOrder(host: Host, deps: DaemonDeps, api: Api): Part[] {
         await failover.serve(network);
         await api.serve();
         const { peers, reach, versions } = gossip;
-        await cluster.attach({ network, peers, data, reach, versions });
+        await cluster.attach({ network, peers, data, reach, versions, allowed: host.allowed });
       },
       stop: () => recovery.stop().then(() => cluster.stop()),
     },

@@ -56,8 +56,12 @@ async function serialConsole(name: string, socket: Duplex): Promise<void> {
     stderr.write(`connected to ${printable(name)}; Ctrl-] ends this, and the guest goes on\r\n`);
   }
   stdin.on("data", (typed: Buffer) => {
-    if (socket.writableEnded) return;
     const end = stdin.isTTY ? typed.indexOf(ESCAPE) : -1;
+    if (socket.writableEnded) {
+      // A second Ctrl-] gives the terminal back, although the other host does not answer.
+      if (end >= 0) socket.destroy();
+      return;
+    }
     socket.write(end < 0 ? typed : typed.subarray(0, end));
     if (end >= 0) socket.end();
   });

@@ -9,7 +9,15 @@ import { formatFittingTable } from "./fitting-table.ts";
 import { formatCount } from "./format.ts";
 import { printable, UsageError } from "./output.ts";
 
-type InviteOptions = ApiOptions & { expires?: number; uses?: number; list?: boolean; withdraw?: string };
+type InviteOptions = ApiOptions & {
+  expires?: number;
+  uses?: number;
+  admin?: true;
+  list?: boolean;
+  withdraw?: string;
+};
+
+const ADMIN_NOTE = "With `sojourn join --admin`, its holder can do all that root can do on this host\n";
 
 export function addInvite(program: Command): void {
   addApiCommand(program, "invite", {
@@ -18,13 +26,17 @@ export function addInvite(program: Command): void {
   })
     .option("--expires <duration>", "how long the token is valid, such as 30m or 7d (default: 1h)", duration)
     .option("--uses <n>", "how many hosts can join with it (default: 1)", integer({ min: 1, max: 1000 }))
+    .option(
+      "--admin",
+      "a host that joins with --admin and this one may run every command on each other, as trusted as root",
+    )
     .option("--list", "show the open invitations that this host made, without their tokens")
     .option("--withdraw <id>", "end an invitation before it expires; `all` ends all that this host made")
     .action(invite);
 }
 
-async function invite({ expires, uses, list, withdraw, ...options }: InviteOptions): Promise<void> {
-  const isNew = expires !== undefined || uses !== undefined;
+async function invite({ expires, uses, admin, list, withdraw, ...options }: InviteOptions): Promise<void> {
+  const isNew = expires !== undefined || uses !== undefined || admin === true;
   if ([isNew, list === true, withdraw !== undefined].filter(Boolean).length > 1) {
     throw new UsageError(
       "--list and --withdraw cannot be combined with each other, or with options for a new token",
@@ -43,10 +55,11 @@ async function invite({ expires, uses, list, withdraw, ...options }: InviteOptio
     const params = {
       ...(expires === undefined ? {} : { expiresMs: expires }),
       ...(uses === undefined ? {} : { uses }),
+      ...(admin && { admin }),
     };
     const invitation = await client.call("invite", params);
     // Only the token goes to stdout, so that it can be piped to the other host. The explanation goes to stderr.
-    if (!options.json) process.stderr.write(formatInvitation(invitation));
+    if (!options.json) process.stderr.write(formatInvitation(invitation) + (admin ? ADMIN_NOTE : ""));
     printResult(options, invitation, ({ token }) => `${token}\n`);
   });
 }
@@ -72,7 +85,7 @@ function formatInvitations(rows: readonly InvitationRow[]): string {
   if (rows.length === 0) return "no invitation of this host is open\n";
   return formatFittingTable(
     [
-      { title: "INVITATION", cell: ({ id }) => id },
+      { title: "INVITATION", cell: ({ id, isAdmin }) => (isAdmin ? `${id} (admin)` : id) },
       { title: "MADE BY", rank: 1, cell: ({ madeBy }) => madeBy ?? "-" },
       { title: "MADE AT", rank: 2, cell: ({ madeAt }) => madeAt ?? "-" },
       { title: "VALID UNTIL", cell: ({ expiresAt }) => expiresAt },

@@ -21,7 +21,7 @@ import { addHostOptions, type HostOptions, merge, prepareHost } from "./init.ts"
 import { formatFields, printJson, printWarning, UsageError } from "./output.ts";
 import { askHidden, readStandardInput } from "./secret-input.ts";
 
-type JoinOptions = HostOptions & { address?: string; json?: boolean; allow?: string };
+type JoinOptions = HostOptions & { address?: string; json?: boolean; allow?: string; admin?: true };
 
 type Done = {
   cluster: string;
@@ -48,6 +48,10 @@ export function addJoin(program: Command): void {
   addHostOptions(command)
     .option("--address <socket>", "the daemon's control socket, when one runs")
     .option("--allow <host>", "let this host command the new one from its first day, as `sojourn allow` does")
+    .option(
+      "--admin",
+      "with a token of `invite --admin`: this host and the inviting one may run every command on each other",
+    )
     .option("--json", "print JSON")
     .action(join);
 }
@@ -64,6 +68,7 @@ async function join(words: readonly string[], options: JoinOptions, command: Com
       formatFields([
         ["host", `${done.hostName} (${done.host})`],
         ["cluster", `${done.cluster}, now of ${formatCount(done.members, "host")}`],
+        ["admin", options.admin && "this host and the inviting one may run every command on each other"],
         ["next", done.running ? "`sojourn hosts` shows the others" : FIRST_START],
       ]),
     );
@@ -131,10 +136,13 @@ function socketsOf({ address, dataDir }: JoinOptions, isFolderGiven: boolean): S
 }
 
 /** Asks the running daemon to join the cluster. Returns undefined if no daemon runs for this data folder. */
-function joinRunning(token: string, sockets: Sockets, options: HostOptions): Promise<Joining | undefined> {
+function joinRunning(token: string, sockets: Sockets, options: JoinOptions): Promise<Joining | undefined> {
   return withDaemon(sockets, async (client) => {
     await refuseLateOptions(client, options);
-    const done = { ...(await client.call("join", { token })), running: true };
+    const done = {
+      ...(await client.call("join", { token, ...(options.admin && { admin: true }) })),
+      running: true,
+    };
     // Ignore errors: the host has joined already, and hosts with the same name only cause a warning.
     const named = await namesakesOf(client, done.hostName).catch(() => ({ namesakes: [], config: "" }));
     return { done, ...named };
@@ -203,12 +211,16 @@ async function withDaemon<T>(
   return undefined;
 }
 
-async function joinFolder(token: string, options: HostOptions): Promise<Joining> {
+async function joinFolder(token: string, options: JoinOptions): Promise<Joining> {
   const { joinLocally, readToken } = await import("../control/cluster/local.ts");
   // Check the token before writing anything: people often copy only a part of it.
   readToken(token);
   const { config, file, identity } = await prepareHost(options);
-  const { namesakes, ...joined } = await joinLocally({ ...config, identity }, token);
+  const { namesakes, ...joined } = await joinLocally(
+    { ...config, identity },
+    token,
+    options.admin && { adminBy: ownName() },
+  );
   const done = { ...joined, host: identity.hostId, hostName: config.name, running: false };
   return { done, namesakes, config: file };
 }

@@ -40,7 +40,7 @@ beforeAll(async () => {
   ports = await freePorts(32);
   alpha = await initialized("alpha");
   await alpha.start();
-  beta = await joined("beta", await invite(alpha));
+  beta = await joined("beta", await invite(alpha, "--admin"));
   await beta.start();
   gamma = await joined("gamma", await invite(beta), "--allow", "alpha");
   await gamma.start();
@@ -191,8 +191,13 @@ test("a host without a cluster runs domains, and can join a cluster with them", 
     const alone = await sojournJson<HostRow[]>(hermit, "hosts");
     expect(alone.map(({ hostName }) => hostName)).toEqual(["hermit"]);
     const how = ["--address", hermit.socketPath, "--allow", "beta"];
-    await sojournJson<Joined>(hermit, "join", await invite(alpha), ...how);
-    expect(await hermit.call("allowed", {})).toMatchObject([{ hostName: "beta" }]);
+    await sojournJson<Joined>(hermit, "join", await invite(alpha, "--admin"), "--admin", ...how);
+    expect(await hermit.call("allowed", {})).toMatchObject([
+      { hostName: "alpha", isAdmin: true },
+      { hostName: "beta" },
+    ]);
+    // beta has joined with such a token too, but without --admin.
+    expect(await alpha.call("allowed", {})).toMatchObject([{ hostName: "hermit", isAdmin: true }]);
     await seesAlive(alpha, "hermit");
     await hermit.call("migrate", { domain: "cell", to: "alpha" });
     await expectUnharmed(alpha, "cell");
@@ -322,8 +327,8 @@ function hostOf(deps: Made, hostId: string): ClusterHost {
   return new ClusterHost({ ...deps, hostId, env: {} });
 }
 
-async function invite(host: ClusterHost): Promise<string> {
-  return (await sojournJson<Invitation>(host, "invite")).token;
+async function invite(host: ClusterHost, ...options: string[]): Promise<string> {
+  return (await sojournJson<Invitation>(host, "invite", ...options)).token;
 }
 
 // Waits until `holds` returns true. The tests need this because the daemons pass on news at their own pace.

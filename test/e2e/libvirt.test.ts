@@ -9,6 +9,8 @@ import { mkdtemp, rm, writeFile } from "node:fs/promises";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { afterAll, afterEach, beforeAll, describe, expect, it, onTestFinished } from "vitest";
+import { openFarStream } from "../../node/cli/far-stream.ts";
+import { ControlClient } from "../../node/contract/client.ts";
 import { Cluster, type ClusterHost } from "../../testnet/harness/cluster.ts";
 import { commandLine } from "../../testnet/harness/executable.ts";
 import { until } from "../../testnet/harness/waiting.ts";
@@ -139,6 +141,22 @@ describe.skipIf(LACK !== undefined)(
       expect(await whereIsIt()).toEqual({ running: ["alpha"], defined: ["alpha"] });
       expect(await libvirt.virsh("alpha", "domblklist", "vm")).toContain(DISK);
     }, 600_000);
+
+    it("has a console that another host can type on", async () => {
+      await alpha.call("allow", { host: "beta", admin: true });
+      const client = await ControlClient.connect({ socketPath: beta.socketPath });
+      const { stream, ended } = await openFarStream(client, "console", { domain: "vm" });
+      let said = "";
+      stream.on("data", (data) => (said += data));
+      await until("the guest prints", () => said.includes("..") || undefined);
+      said = "";
+      stream.write("R");
+      await until("the guest has booted again", () => said.includes("B") || undefined);
+      stream.end();
+      await ended;
+      await client.close();
+      await alpha.call("disallow", { host: "beta" });
+    });
 
     it("cannot start on a host that it has left, while no daemon runs there", async () => {
       await beta.stop();

@@ -1,14 +1,18 @@
 /** Tests QEMU domains with real daemons, and what happens if a process dies during a migration. */
 
+import { spawn } from "node:child_process";
+import { once } from "node:events";
 import { chmod, mkdir, open, readFile, rm, writeFile } from "node:fs/promises";
 import { join } from "node:path";
 import { afterEach, beforeEach, describe, expect, test } from "vitest";
 import type { HopReport } from "../../node/contract/api.ts";
 import { findOpenElsewhere } from "../../storage/files/file-identity.ts";
 import type { ClusterHost } from "../../testnet/harness/cluster.ts";
+import { environmentOf } from "../../testnet/harness/executable.ts";
 import { killQuietly } from "../../testnet/harness/processes.ts";
 import { pause, until } from "../../testnet/harness/waiting.ts";
 import { FaultLog } from "../../testnet/labs/faults/stage.ts";
+import { EXECUTABLE } from "../node/cli/run-sojourn.ts";
 import { tellToPanic, tellToPowerOff, tellToReset } from "../node/hypervisors/qemu/sector-guest.ts";
 import { variants } from "../seeded.ts";
 import { CAN_RUN_QEMU, SectorStage } from "./sector-stage.ts";
@@ -50,6 +54,20 @@ describe.skipIf(!CAN_RUN_QEMU)("QEMU domains on real daemons", () => {
     // The rest of its memory are buffers, which the guest rewrites, and empty pages.
     expect(back.pagesFound).toBeGreaterThan(100);
     expect(back.memoryBytesSent).toBeLessThan(back.memoryContentBytes! - 100 * 4096);
+  });
+
+  test("`console` on another host prints what the guest writes, until the input ends", async () => {
+    await alpha.call("allow", { host: "beta", admin: true });
+    await until("beta knows of the VM", async () =>
+      (await beta.call("list", {})).find((row) => row.id === id),
+    );
+    const env = { ...environmentOf(), SOJOURN_ADDR: beta.socketPath };
+    const child = spawn(process.execPath, [EXECUTABLE, "console", name], { env });
+    const exited = once(child, "exit");
+    await once(child.stdout, "data");
+    child.stdin.end();
+    expect(await exited).toEqual([0, null]);
+    await alpha.call("disallow", { host: "beta" });
   });
 
   test("a QEMU domain can be shut down and started again", async () => {

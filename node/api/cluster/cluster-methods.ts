@@ -33,8 +33,13 @@ export function clusterHandlers(deps: ApiDeps, health: ClusterHealth): Pick<ApiH
     return known;
   };
   return {
-    invite: async ({ expiresMs = EXPIRES_MS, uses = 1 }, { caller }) => {
-      const invitation = await hostCluster.invite({ expiresMs, uses, madeBy: callerName(caller) });
+    invite: async ({ expiresMs = EXPIRES_MS, uses = 1, admin }, { caller }) => {
+      const invitation = await hostCluster.invite({
+        expiresMs,
+        uses,
+        madeBy: callerName(caller),
+        ...(admin && { isAdmin: admin }),
+      });
       const { expiresAtMs, relays = [], ...rest } = invitation;
       const through = relays.length > 0 && { relays: relays.map((relay) => hostNameOf(deps, relay)) };
       return {
@@ -51,8 +56,8 @@ export function clusterHandlers(deps: ApiDeps, health: ClusterHealth): Pick<ApiH
       return cluster.invitations().map(invitationRow);
     },
     withdraw: async ({ invitation }) => ({ withdrawn: await cluster.withdraw(invitation) }),
-    join: async ({ token }) => {
-      await hostCluster.join(token);
+    join: async ({ token, admin }, { caller }) => {
+      await hostCluster.join(token, admin && { adminBy: callerName(caller) });
       return { cluster: id(), host: self, hostName, members: cluster.members().length };
     },
     admitted: ({ host }) => {
@@ -131,6 +136,7 @@ function invitationRow(invitation: Invitation): InvitationRow {
   const { madeAtMs, madeBy, expiresAtMs, usesLeft } = invitation;
   return {
     id: invitationId(invitation),
+    ...(invitation.isAdmin && { isAdmin: true }),
     ...(madeAtMs === undefined ? {} : { madeAt: new Date(madeAtMs).toISOString() }),
     ...(madeBy === undefined ? {} : { madeBy }),
     expiresAt: new Date(expiresAtMs).toISOString(),

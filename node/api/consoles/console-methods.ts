@@ -2,6 +2,7 @@
 
 import { once } from "node:events";
 import { connect } from "node:net";
+import { PassThrough } from "node:stream";
 import { text } from "node:stream/consumers";
 import { withStandardStreamsOnly } from "../../../storage/files/inherited-descriptors.ts";
 import { untilAborted } from "../../../storage/turns.ts";
@@ -84,7 +85,9 @@ async function program(
   args: readonly string[],
   terminalEnv?: Record<string, string>,
 ): Promise<Source> {
-  const child = await startChild(...withStandardStreamsOnly(name, args), {
+  // The program must not outlive a daemon that is killed: it would keep the console busy.
+  const line = withStandardStreamsOnly("setpriv", ["--pdeathsig", "KILL", name, ...args]);
+  const child = await startChild(...line, {
     stdio: [terminalEnv ? "pipe" : "ignore", "pipe", "pipe"],
     env: { ...process.env, ...terminalEnv },
   });
@@ -93,7 +96,9 @@ async function program(
     isEnded = true;
     child.kill("SIGKILL");
   };
-  child.stdin?.once("finish", end);
+  // `script` would type Ctrl-D at the end of its input, which logs the guest's user out.
+  const keys = new PassThrough().once("end", end);
+  if (child.stdin !== null) keys.pipe(child.stdin.on("error", end), { end: false });
   const failure = Promise.all([once(child, "exit"), text(child.stderr!)]).then(([[code], said]) =>
     code === 0 || isEnded ? undefined : said.trim().slice(0, 1000) || `it has ended with exit code ${code}`,
   );
@@ -101,5 +106,5 @@ async function program(
     end();
     child.stdout!.destroy();
   };
-  return { stream: new HeldStream(child.stdout!, child.stdin ?? undefined), failure, close };
+  return { stream: new HeldStream(child.stdout!, terminalEnv && keys), failure, close };
 }

@@ -23,6 +23,7 @@ const invite = z.strictObject({
     .max(30 * DAY_MS)
     .exactOptional(),
   uses: z.int().min(1).max(1000).exactOptional(),
+  admin: z.literal(true).describe("a host that joins with `admin` may administer this one").exactOptional(),
 });
 
 /** Statements that an operator's key has signed. */
@@ -83,7 +84,7 @@ export const clusterMethods = {
   invite: method({
     params: invite,
     result: Invitation,
-    audited: ["expiresMs", "uses"],
+    audited: ["expiresMs", "uses", "admin"],
   }),
   /** Lists the open invitations that this host made. */
   invitations: method({
@@ -98,9 +99,12 @@ export const clusterMethods = {
     audited: ["invitation"],
   }),
   join: method({
-    params: z.strictObject({ token: z.string().min(1).max(8192) }),
+    params: z.strictObject({
+      token: z.string().min(1).max(8192),
+      admin: z.literal(true).describe("this host and the inviter administer each other").exactOptional(),
+    }),
     result: Joined,
-    audited: [],
+    audited: ["admin"],
   }),
   /** Lists the members that a host admitted, and those that these members admitted in turn. */
   admitted: method({

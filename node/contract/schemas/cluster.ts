@@ -42,6 +42,7 @@ export const InvitationRow = z.strictObject({
   madeBy: z.string().exactOptional(),
   expiresAt: Time,
   usesLeft: Count,
+  isAdmin: z.literal(true).describe("it was made with --admin").exactOptional(),
 });
 export type InvitationRow = z.infer<typeof InvitationRow>;
 

@@ -9,6 +9,7 @@
 import { z } from "zod";
 import { messageOf } from "../../../protocol/errors.ts";
 import type { HostRight } from "../../contract/api.ts";
+import { ADMIN_RIGHTS } from "../../contract/schemas/commands.ts";
 import { JsonFile } from "../../system/json-file.ts";
 import type { Log } from "../../system/log.ts";
 import type { HostMembership } from "../membership/host-membership.ts";
@@ -57,6 +58,17 @@ export class AllowedHosts {
       format,
       hosts: [...hosts.filter(({ host }) => host !== allowed.host), allowed],
     }));
+  }
+
+  /** Lets the host run every command about a VM, and keeps its other rights. */
+  allowAdmin(host: string, by: string): Promise<void> {
+    const before = this.all().find((allowed) => allowed.host === host)?.commands ?? [];
+    return this.allow({
+      host,
+      commands: [...new Set([...before, ...ADMIN_RIGHTS])],
+      since: new Date().toISOString(),
+      by,
+    });
   }
 
   /**

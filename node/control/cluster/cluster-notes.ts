@@ -1,6 +1,7 @@
 /**
- * Keeps notes about the cluster that are only shown to people: who made each open invitation, and when this host heard
- * of each member. The notes have a file of their own, because earlier versions refuse new fields in the cluster's file.
+ * Keeps notes about the cluster that may be lost: who made each open invitation and whether with `--admin`, and when
+ * this host heard of each member. The notes have a file of their own, because earlier versions refuse new fields in the
+ * cluster's file.
  *
  *     {"format": "sojourn-cluster-notes-v1", "invitations": {"ID": {…}}, "heardAtMs": {"HOST": …}}
  */
@@ -18,7 +19,11 @@ const Notes = z.object({
   format: z.literal(FORMAT),
   invitations: z.record(
     z.string(),
-    z.object({ madeAtMs: TimeMs.exactOptional(), madeBy: z.string().exactOptional() }),
+    z.object({
+      madeAtMs: TimeMs.exactOptional(),
+      madeBy: z.string().exactOptional(),
+      isAdmin: z.literal(true).exactOptional(),
+    }),
   ),
   heardAtMs: z.record(z.string(), TimeMs),
 });
@@ -38,8 +43,8 @@ export class ClusterNotes {
   }
 
   /**
-   * Reads the notes beside the cluster's file. If the notes are damaged, starts with empty ones: they are only shown
-   * to people.
+   * Reads the notes beside the cluster's file. If the notes are damaged, starts with empty ones. No invitation then
+   * gives admin rights.
    */
   static async load(clusterFile: string, log: Log): Promise<ClusterNotes> {
     const file = clusterFile.replace(/(?:\.json)?$/, "-notes.json");
@@ -68,8 +73,8 @@ export class ClusterNotes {
   /** Writes the notes if they have changed. They are safely on the disk when this resolves. */
   async write(invitations: readonly Invitation[]): Promise<void> {
     const made = invitations.map((each) => {
-      const { madeAtMs, madeBy } = each;
-      return [invitationId(each), { madeAtMs, madeBy }];
+      const { madeAtMs, madeBy, isAdmin } = each;
+      return [invitationId(each), { madeAtMs, madeBy, isAdmin }];
     });
     const notes = {
       invitations: Object.fromEntries(made),

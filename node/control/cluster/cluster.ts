@@ -242,6 +242,7 @@ export class Cluster {
     uses: number;
     addresses: readonly string[];
     madeBy?: string;
+    isAdmin?: true;
   }): Promise<{ token: string; id: string; expiresAtMs: number }> {
     return this.#turns.run(async () => {
       const state = this.#needed();
@@ -250,10 +251,18 @@ export class Cluster {
       const { addresses, madeBy, uses: usesLeft } = options;
       const expiresAtMs = Math.ceil((madeAtMs + options.expiresMs) / 1000) * 1000;
       const by = madeBy === undefined ? {} : { madeBy };
-      const invitation = { secret, expiresAtMs, usesLeft, madeAtMs, ...by };
+      const admin = options.isAdmin && { isAdmin: options.isAdmin };
+      const invitation = { secret, expiresAtMs, usesLeft, madeAtMs, ...by, ...admin };
       const invitations = withInvitation(this.invitations(), invitation);
       await this.#commit({ ...state, invitations }, { news: [], from: undefined, secrets: false });
-      const token = { cluster: state.list.cluster, inviter: this.self, expiresAtMs, addresses, secret };
+      const token = {
+        cluster: state.list.cluster,
+        inviter: this.self,
+        expiresAtMs,
+        addresses,
+        secret,
+        ...admin,
+      };
       return { token: formatToken(token), id: invitationId(invitation), expiresAtMs };
     });
   }

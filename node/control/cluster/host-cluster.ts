@@ -15,6 +15,7 @@ import type { ControlDeps } from "../deps.ts";
 import type { HostVersions } from "../peers/host-versions.ts";
 import type { Peers } from "../peers/peers.ts";
 import type { Reach } from "../reach/reach.ts";
+import type { AllowedHosts } from "./allowed-hosts.ts";
 import { Cluster, type Described } from "./cluster.ts";
 import { ClusterGossip } from "./gossip.ts";
 import { invitationId } from "./invitations.ts";
@@ -35,6 +36,7 @@ export type Attached = {
   versions: Pick<HostVersions, "refuseJoiner">;
   data: { addresses(): readonly string[]; admit(snapshot: AdmissionSnapshot): void };
   reach: Pick<Reach, "leaveSeats">;
+  allowed: Pick<AllowedHosts, "allowAdmin">;
 };
 
 /** `relays`: the members through which the joiner reaches this host. The contract's `Invitation` explains the rest. */
@@ -133,6 +135,7 @@ export class HostCluster {
       log,
       audit,
       versions,
+      allowed: attached.allowed,
       isElsewhere: (host, { addresses }) => runsElsewhere(peers, host, addresses.data),
     });
   }
@@ -151,7 +154,12 @@ export class HostCluster {
    * Makes a token with which other hosts can join the cluster. Throws CLUSTER_NONE, and USAGE when no other
    * host could reach this one.
    */
-  async invite(options: { expiresMs: number; uses: number; madeBy?: string }): Promise<MadeInvitation> {
+  async invite(options: {
+    expiresMs: number;
+    uses: number;
+    madeBy?: string;
+    isAdmin?: true;
+  }): Promise<MadeInvitation> {
     const { control } = this.#described().addresses;
     const made = await this.cluster.invite({ ...options, addresses: control });
     const seats = await this.#leaveSeats();
@@ -180,15 +188,22 @@ export class HostCluster {
   }
 
   /**
-   * Joins the cluster that the token `text` names. Throws TOKEN_INVALID, CLUSTER_ALREADY, JOIN_REFUSED,
+   * Joins the cluster that the token `text` names. `adminBy`: the user who wants this host and the inviter to administer
+   * each other. Throws TOKEN_INVALID, CLUSTER_ALREADY, JOIN_REFUSED,
    * PEER_UNREACHABLE.
    */
-  async join(text: string): Promise<void> {
+  async join(text: string, { adminBy }: { adminBy?: string } = {}): Promise<void> {
     const { identity, log } = this.#deps;
     const token = parseToken(text);
     this.cluster.refuseJoining(token.cluster);
-    const membership = await requestMembership(token, { identity, log, described: this.#described() });
+    const membership = await requestMembership(token, {
+      identity,
+      log,
+      described: this.#described(),
+      asksAdmin: adminBy !== undefined,
+    });
     await this.cluster.adopt(membership, token);
+    if (adminBy !== undefined) await this.#attached?.allowed.allowAdmin(token.inviter, adminBy);
     this.keys.forgetExclusion();
     await this.announce();
   }

@@ -11,6 +11,8 @@ export type Invitation = InvitationKey & {
   readonly madeAtMs?: number;
   /** The user who ran `sojourn invite`, as reported by the kernel. */
   readonly madeBy?: string;
+  /** A joiner that asks for it may administer this host. */
+  readonly isAdmin?: true;
 };
 
 /** Maximum number of invitations that may be open at a time. A larger number can only be a mistake. */

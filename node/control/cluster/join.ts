@@ -12,6 +12,9 @@
  *     │ ◀──────────── items: the operator's          │
  *     │               statements; end, if there are  │
  *
+ * A request of version 2 asks that the two hosts administer each other. The inviter refuses it unless the invitation
+ * was made with `--admin`.
+ *
  * The handshake has proven the joiner's identity. If the answer is lost, that use of the invitation is still counted,
  * and the host can join with another token.
  */
@@ -36,17 +39,22 @@ import { RELEASE } from "../../version.ts";
 import type { AuditLog } from "../audit/audit-log.ts";
 import type { HostVersions } from "../peers/host-versions.ts";
 import { askVersion } from "../peers/version-request.ts";
+import type { AllowedHosts } from "./allowed-hosts.ts";
 import { type Cluster, type Described, type Membership, NEW_KEY } from "./cluster.ts";
+import { invitationId } from "./invitations.ts";
 import { InviterDial } from "./inviter-dial.ts";
 import { joinFailure } from "./join-failure.ts";
 import type { Token } from "./token.ts";
 
 const VERSION = 1;
+const VERSION_WITH_ADMIN = 2;
 const ADMITTED = 0;
 const REFUSED = 1;
 const JOIN_TIMEOUT_MS = 30_000;
 /** Maximum size in bytes of the inviter's answer. The largest member list is smaller. */
 const ANSWER_SIZE_MAX = 20 << 20;
+const NO_ADMIN =
+  "the token was made without --admin: use one of `sojourn invite --admin`, or join without --admin";
 const NO_VBDS = { vbds: undefined, bitmapBytesMax: 0 } as const;
 
 export type JoinsDeps = {
@@ -54,6 +62,7 @@ export type JoinsDeps = {
   log: Log;
   audit: Pick<AuditLog, "add">;
   versions: Pick<HostVersions, "refuseJoiner">;
+  allowed: Pick<AllowedHosts, "allowAdmin">;
   /** Whether a daemon with this member's key runs on another machine than the one that wants to join. */
   isElsewhere?(host: string, described: Described): Promise<boolean>;
 };
@@ -61,7 +70,7 @@ export type JoinsDeps = {
 /** Answers hosts that want to join. */
 export async function serveJoins(
   network: KeyedNetwork,
-  { cluster, log, audit, versions, isElsewhere = async () => false }: JoinsDeps,
+  { cluster, log, audit, versions, allowed, isElsewhere = async () => false }: JoinsDeps,
 ): Promise<void> {
   await network.handle(JOIN_PROTOCOL, async (channel, connection) => {
     const signal = AbortSignal.timeout(JOIN_TIMEOUT_MS);
@@ -70,7 +79,7 @@ export async function serveJoins(
     try {
       if (keyId === undefined)
         throw new NodeError("JOIN_REFUSED", { host: cluster.self, reason: "it has no such invitation" });
-      const described = readRequest(request);
+      const { asksAdmin, ...described } = readRequest(request);
       const name = hostNameOrId(channel.peer, described.name);
       versions.refuseJoiner(channel.peer, name);
       // A member may join again, for example after it lost its file. But refuse a cloned machine with a member's key.
@@ -78,7 +87,11 @@ export async function serveJoins(
         const reason = `another machine runs with this host's key: one of them was copied from the other after \`sojourn init\`; ${NEW_KEY}`;
         throw new NodeError("JOIN_REFUSED", { host: cluster.self, reason });
       }
+      const invitation = cluster.invitations().find((each) => invitationId(each) === hexOf(keyId));
+      if (asksAdmin && invitation !== undefined && !invitation.isAdmin)
+        throw new NodeError("JOIN_REFUSED", { host: cluster.self, reason: NO_ADMIN });
       const membership = await cluster.redeem(keyId, channel.peer, described);
+      if (asksAdmin) await allowed.allowAdmin(channel.peer, invitation?.madeBy ?? "an invitation");
       log.info("a host joined", { member: channel.peer, name });
       const caller = { kind: "host", host: channel.peer, name } as const;
       const at = new Date().toISOString();
@@ -87,7 +100,7 @@ export async function serveJoins(
         caller,
         from: "network",
         change: "join",
-        parameters: { invitation: hexOf(keyId) },
+        parameters: { invitation: hexOf(keyId), ...(asksAdmin && { admin: true }) },
         result: "done",
       });
       for (const frame of answerFrames(membership)) await channel.send(frame, signal);
@@ -109,8 +122,14 @@ export async function serveJoins(
  */
 export async function requestMembership(
   token: Token,
-  { identity, log, described }: { identity: Identity; log: Log; described: Described },
+  {
+    identity,
+    log,
+    described,
+    asksAdmin = false,
+  }: { identity: Identity; log: Log; described: Described; asksAdmin?: boolean },
 ): Promise<Membership> {
+  if (asksAdmin && !token.isAdmin) throw new NodeError("USAGE", { reason: NO_ADMIN });
   if (token.inviter === identity.hostId) {
     const copied = "if this is the other machine, it was cloned from the inviting host after `sojourn init`";
     const reason = `this host's own key made that token: use it on the other machine; ${copied}: ${NEW_KEY}`;
@@ -124,7 +143,7 @@ export async function requestMembership(
     const gap = gapBetween({ ...RELEASE, name: described.name }, { ...inviter, name: "the inviting host" });
     if (gap !== undefined) throw new NodeError("HOST_TOO_OLD", gap);
     const channel = await connection.open(JOIN_PROTOCOL, signal);
-    await channel.send(encodeRequest(described), signal);
+    await channel.send(encodeRequest(described, { asksAdmin }), signal);
     const membership = await readAnswer(channel, { token, signal });
     await channel.close(signal);
     return membership;
@@ -135,9 +154,9 @@ export async function requestMembership(
   }
 }
 
-export function encodeRequest({ name, addresses }: Described): Uint8Array {
+export function encodeRequest({ name, addresses }: Described, { asksAdmin = false } = {}): Uint8Array {
   const to = new FieldWriter();
-  to.integer(VERSION);
+  to.integer(asksAdmin ? VERSION_WITH_ADMIN : VERSION);
   to.name(name, NAME_LENGTH_MAX);
   for (const list of [addresses.control, addresses.data]) {
     to.integer(list.length);
@@ -146,9 +165,9 @@ export function encodeRequest({ name, addresses }: Described): Uint8Array {
   return to.finish();
 }
 
-function readRequest(frame: Uint8Array): Described {
+function readRequest(frame: Uint8Array): Described & { asksAdmin: boolean } {
   const from = new FieldReader("join", frame, NO_VBDS);
-  from.integer("version", { min: VERSION, max: VERSION });
+  const version = from.integer("version", { min: VERSION, max: VERSION_WITH_ADMIN });
   const name = from.name("name", NAME_LENGTH_MAX);
   const list = (field: string): string[] => {
     const count = from.integer(field, { min: 0, max: ADDRESSES_MAX });
@@ -156,7 +175,7 @@ function readRequest(frame: Uint8Array): Described {
   };
   const addresses = { control: list("control"), data: list("data") };
   from.end();
-  return { name, addresses };
+  return { name, addresses, asksAdmin: version === VERSION_WITH_ADMIN };
 }
 
 function* answerFrames({ genesis, statements, secrets, operator }: Membership): Generator<Uint8Array> {

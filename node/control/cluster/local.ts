@@ -53,13 +53,24 @@ export function isToken(text: string): boolean {
  * Joins the token's cluster. Throws TOKEN_INVALID, CLUSTER_ALREADY, JOIN_REFUSED, PEER_UNREACHABLE,
  * CLUSTER_FILE_….
  */
-export async function joinLocally(host: LocalHost, text: string): Promise<LocalCluster> {
+export async function joinLocally(
+  host: LocalHost,
+  text: string,
+  { adminBy }: { adminBy?: string } = {},
+): Promise<LocalCluster> {
   const token = parseToken(text);
   const cluster = await load(host);
   cluster.refuseJoining(token.cluster);
   const { identity } = host;
-  const membership = await requestMembership(token, { identity, log: NO_LOG, described: describe(host) });
+  const membership = await requestMembership(token, {
+    identity,
+    log: NO_LOG,
+    described: describe(host),
+    asksAdmin: adminBy !== undefined,
+  });
   await cluster.adopt(membership, token);
+  if (adminBy !== undefined)
+    await new AllowedHosts(allowedHostsFile(host.dataDir), NO_LOG).allowAdmin(token.inviter, adminBy);
   return summary(cluster);
 }
 
@@ -76,7 +87,8 @@ export async function allowLocally(
   );
   const allowed = new AllowedHosts(allowedHostsFile(dataDir), NO_LOG);
   const since = new Date(systemClock.wallMs()).toISOString();
-  await allowed.allow({ host, commands: [...HOST_COMMANDS], since, by });
+  const before = allowed.all().find((row) => row.host === host)?.commands ?? [];
+  await allowed.allow({ host, commands: [...new Set([...HOST_COMMANDS, ...before])], since, by });
 }
 
 function load({ dataDir, identity }: Pick<LocalHost, "dataDir" | "identity">): Promise<Cluster> {

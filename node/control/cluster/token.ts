@@ -3,9 +3,9 @@
  *
  *   token = u8 version · name cluster · name inviter · varint expiry (seconds since 1970)
  *           varint count · name address … · relays · secret[32] · checksum[4], the beginning of the SHA-256 of all before
- *   relays = nothing in version 1; in version 2: varint count · name address …
+ *   relays = nothing in version 1; from version 2 on: varint count · name address …
  *
- * Only a token with relays has version 2.
+ * Only a token with relays has version 2, and only one of `invite --admin` has version 3.
  *
  * The secret gives the right to join, and is the key of the joining connection. The inviter finds its invitation by
  * the key id, which is derived from the secret. The expiry in the token only informs the joiner: the inviter checks
@@ -29,6 +29,8 @@ export type Token = {
   readonly addresses: readonly string[];
   /** If the inviter cannot be dialled: the addresses of the relays through which the joiner can reach it. */
   readonly relays?: readonly string[];
+  /** The inviter offers that it and the joiner administer each other. */
+  readonly isAdmin?: true;
   readonly secret: Uint8Array;
 };
 
@@ -36,6 +38,7 @@ const TOKEN_LENGTH_MAX = 4096;
 
 const VERSION = 1;
 const VERSION_WITH_RELAYS = 2;
+const VERSION_WITH_ADMIN = 3;
 const SECRET_SIZE = 32;
 const CHECKSUM_SIZE = 4;
 const CLUSTER_ID_LENGTH = 64;
@@ -47,14 +50,17 @@ export function formatToken({
   expiresAtMs,
   addresses,
   relays = [],
+  isAdmin,
   secret,
 }: Token): string {
   const to = new FieldWriter();
-  to.integer(relays.length === 0 ? VERSION : VERSION_WITH_RELAYS);
+  const plain = relays.length === 0 ? VERSION : VERSION_WITH_RELAYS;
+  const version = isAdmin ? VERSION_WITH_ADMIN : plain;
+  to.integer(version);
   to.name(cluster, CLUSTER_ID_LENGTH);
   to.name(inviter, HOST_ID_LENGTH_MAX);
   to.integer(Math.ceil(expiresAtMs / 1000));
-  for (const list of relays.length === 0 ? [addresses] : [addresses, relays]) {
+  for (const list of version === VERSION ? [addresses] : [addresses, relays]) {
     to.integer(list.length);
     for (const address of list) to.name(address, ADDRESS_LENGTH_MAX);
   }
@@ -135,7 +141,7 @@ function read(body: Buffer): Token {
     vbds: undefined,
     bitmapBytesMax: 0,
   });
-  const version = from.integer("version", { min: VERSION, max: VERSION_WITH_RELAYS });
+  const version = from.integer("version", { min: VERSION, max: VERSION_WITH_ADMIN });
   const cluster = from.name("cluster", CLUSTER_ID_LENGTH);
   const inviter = from.name("inviter", HOST_ID_LENGTH_MAX);
   const expiresAtMs = from.integer("expiry", { min: 0, max: SECONDS_MAX }) * 1000;
@@ -144,10 +150,18 @@ function read(body: Buffer): Token {
     return Array.from({ length: count }, () => from.name("address", ADDRESS_LENGTH_MAX));
   };
   const addresses = list("addresses");
-  const through = version === VERSION_WITH_RELAYS && { relays: list("relays") };
+  const through = version >= VERSION_WITH_RELAYS && { relays: list("relays") };
   from.end();
   const secret = new Uint8Array(body.subarray(-SECRET_SIZE));
-  return { cluster, inviter, expiresAtMs, addresses, ...through, secret };
+  return {
+    cluster,
+    inviter,
+    expiresAtMs,
+    addresses,
+    ...through,
+    ...(version === VERSION_WITH_ADMIN && { isAdmin: true }),
+    secret,
+  };
 }
 
 function invalid(reason: string, cause?: unknown): NodeError {

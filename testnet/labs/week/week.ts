@@ -144,6 +144,9 @@ export class Week {
     operator.note(`--- ${lineOf(typed)} (after write ${operator.model.history.present.number})`);
     operator.remedies = [];
     this.#offers = [];
+    // Every second step is typed on a host that does not have the VM.
+    const turn = this.#done.length / 2;
+    operator.far = Number.isInteger(turn) ? { step: typed, turn } : undefined;
     const firstLine = operator.transcript.length;
     if (verbOf(typed) === FOLLOW) await this.#follow(done);
     else done.code = (await this.#act(typed))?.code ?? 0;

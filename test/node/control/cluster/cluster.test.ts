@@ -9,8 +9,8 @@ import { afterEach, expect, onTestFinished, test } from "vitest";
 import { readClusterFile } from "../../../../node/control/cluster/cluster-file.ts";
 import { ALL_INVITATIONS, invitationId } from "../../../../node/control/cluster/invitations.ts";
 import { InviterDial } from "../../../../node/control/cluster/inviter-dial.ts";
-import { encodeRequest } from "../../../../node/control/cluster/join.ts";
-import { parseToken } from "../../../../node/control/cluster/token.ts";
+import { encodeRequest, requestMembership } from "../../../../node/control/cluster/join.ts";
+import { parseToken, type Token } from "../../../../node/control/cluster/token.ts";
 import { NO_LOG } from "../../../../node/system/log.ts";
 import {
   JOIN_PROTOCOL,
@@ -440,6 +440,32 @@ test.each([
   const refusal = { code: "HOST_TOO_OLD", message: expect.stringContaining(message) };
   await expect((await start("beta")).join(await alpha.invite())).rejects.toMatchObject(refusal);
   expect([alpha.cluster.members().length, alpha.cluster.invitations().length]).toEqual([1, 1]);
+});
+
+test("a joiner gets admin rights only if it asks for them, and the inviter has offered them", async () => {
+  const alpha = await start("alpha");
+  await alpha.cluster.create(alpha.described());
+  const plain = parseToken(await alpha.invite());
+  const { token } = await alpha.cluster.invite({
+    expiresMs: 60_000,
+    uses: 2,
+    addresses: plain.addresses,
+    isAdmin: true,
+  });
+  const [beta, gamma] = [await start("beta"), await start("gamma")];
+  const ask = (node: ClusterNode, given: Token, asksAdmin: boolean) =>
+    requestMembership(given, {
+      identity: node.identity,
+      log: NO_LOG,
+      described: node.described(),
+      asksAdmin,
+    });
+  await expect(ask(beta, plain, true)).rejects.toMatchObject({ code: "USAGE" });
+  await expect(ask(beta, { ...plain, isAdmin: true }, true)).rejects.toMatchObject({ code: "JOIN_REFUSED" });
+  expect(alpha.cluster.members()).toHaveLength(1);
+  await ask(beta, parseToken(token), false);
+  await ask(gamma, parseToken(token), true);
+  expect(alpha.admins).toEqual([gamma.identity.hostId]);
 });
 
 test("a later release refuses a joining host that tells no version", async () => {

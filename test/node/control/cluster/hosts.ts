@@ -30,6 +30,8 @@ export class ClusterNode {
   readonly keys: ClusterKeys;
   readonly network: Libp2pNetwork;
   readonly lines: string[];
+  /** The joiners that this host has allowed to administer it. */
+  readonly admins: readonly string[];
   /** The addresses that this host announces for disk and memory data. */
   dataAddresses: readonly string[] = [];
   /** By how many ms the clocks of these hosts are ahead of the system's. */
@@ -41,7 +43,7 @@ export class ClusterNode {
   private constructor(
     deps: Pick<
       ClusterNode,
-      "name" | "folder" | "identity" | "cluster" | "keys" | "network" | "lines" | "audited"
+      "name" | "folder" | "identity" | "cluster" | "keys" | "network" | "lines" | "audited" | "admins"
     >,
   ) {
     this.name = deps.name;
@@ -52,6 +54,7 @@ export class ClusterNode {
     this.network = deps.network;
     this.lines = deps.lines;
     this.audited = deps.audited;
+    this.admins = deps.admins;
   }
 
   static async start(name: string, folder?: string, release = RELEASE): Promise<ClusterNode> {
@@ -92,9 +95,16 @@ export class ClusterNode {
       join(home, "refused-versions.json"),
     );
     await versions.serve(network);
-    await serveJoins(network, { cluster, log, audit, versions });
+    const admins: string[] = [];
+    await serveJoins(network, {
+      cluster,
+      log,
+      audit,
+      versions,
+      allowed: { allowAdmin: async (host) => void admins.push(host) },
+    });
     await network.start();
-    return new ClusterNode({ name, folder: home, identity, cluster, keys, network, lines, audited });
+    return new ClusterNode({ name, folder: home, identity, cluster, keys, network, lines, audited, admins });
   }
 
   get id(): string {

@@ -16,6 +16,14 @@ test("a token reads back as it was made, and has only characters that a shell le
   expect(parseToken(`  ${text}\n`)).toEqual(token);
 });
 
+test("a token says whether it was made with --admin", () => {
+  expect(parseToken(formatToken({ ...token, isAdmin: true }))).toEqual({
+    ...token,
+    relays: [],
+    isAdmin: true,
+  });
+});
+
 test("only a token with relays has version 2", () => {
   const relayed = {
     ...token,

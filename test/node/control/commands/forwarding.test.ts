@@ -168,6 +168,37 @@ test.each([false, true])(
   },
 );
 
+test("a command takes two round trips, and a console's keys take one", async () => {
+  const { alpha, beta } = await stage({ destroy: () => DONE, "write-stream": () => ({}) });
+  const { handler } = beta;
+  let requests = 0;
+  beta.handler = (...opened) => {
+    requests++;
+    return handler(...opened);
+  };
+  await alpha.call("destroy", { domain: "web" });
+  expect(requests).toBe(2);
+  expect(await alpha.call("write-stream", { id: crypto.randomUUID(), offset: 0, onHost: "beta" })).toEqual({
+    result: {},
+  });
+  expect(requests).toBe(3);
+});
+
+test("a question whose event a cut link has swallowed is asked again", async () => {
+  const answered = Promise.withResolvers<void>();
+  const opened = { domain: "id-of-web", name: "web" };
+  const { alpha } = await stage({
+    console: async (_, { emit }) => {
+      alpha.cut();
+      emit(opened);
+      await answered.promise;
+      return opened;
+    },
+  });
+  const params = { id: crypto.randomUUID(), domain: "web" };
+  expect(await alpha.call("console", params, { emit: () => answered.resolve() })).toEqual({ result: opened });
+});
+
 test("a host of 0.6.0 cannot read the command, and the user is told to update it", async () => {
   const { alpha, beta } = await stage({});
   const error = controlError({ code: "CONTROL_BAD_REQUEST", reason: "method: invalid option" }).toBody();
