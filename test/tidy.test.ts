@@ -418,6 +418,7 @@ describe("other programs", () => {
     "node/cli/logs.ts",
     "node/cli/ui.ts",
     "node/control/data-process.ts",
+    "node/api/backups/folder-process.ts",
     "node/system/child-process.ts",
     "node/system/spawner/spawner-client.ts",
     "node/old-node.ts",

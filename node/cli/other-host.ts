@@ -3,7 +3,7 @@
 import { typedPath } from "../config/typed-paths.ts";
 import type { Api } from "../contract/api.ts";
 import type { ControlClient } from "../contract/client.ts";
-import { UsageError } from "./output.ts";
+import { NodeError } from "../errors/errors.ts";
 
 export function locate(client: ControlClient, domain: string): Promise<Api["locate"]["result"]> {
   // Ignore the error: the command then works on this host, and meets it again if it matters. A restore needs no VM.
@@ -14,5 +14,9 @@ export function locate(client: ControlClient, domain: string): Promise<Api["loca
 export function pathOn(hostName: string, text: string): string {
   const path = typedPath(text);
   if (text.trimStart().startsWith("/")) return path;
-  throw new UsageError(`${hostName} does this, so the folder is one on ${hostName}: give its absolute path`);
+  throw new NodeError("FILE_UNUSABLE", {
+    path: text,
+    reason: `${hostName} does the work, and a relative path means nothing there`,
+    remedy: `give the folder's absolute path on ${hostName}; or run this on ${hostName}`,
+  });
 }

@@ -210,10 +210,8 @@ describe("with `allow --admin`", () => {
   });
 
   test("the VM's host backs it up and restores it, with a folder of its own", async () => {
-    expect(await sojourn(alpha, "backup", "db", "--to", "here")).toMatchObject({
-      code: 2,
-      stderr: expect.stringContaining("absolute path"),
-    });
+    const relative = await refusal(alpha, ["backup", "db", "--to", "here"], "FILE_UNUSABLE");
+    expect(relative.remedy).toContain("absolute path on beta");
     const missing = await refusal(alpha, ["backup", "db", "--to", join(folder(), "a/b")], "FILE_UNUSABLE");
     expect(missing.message).toMatch(/^on beta: /);
     await sojournJson(alpha, "stop", "db");
