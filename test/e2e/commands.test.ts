@@ -151,29 +151,32 @@ describe("when a user types a command for a domain on another host", () => {
 });
 
 describe("with `allow --admin`", () => {
-  const folder = (): string => join(beta.dataDir, "..", "backup-of-db");
+  const folder = (): string => join(beta.dataDir, "..", "backup-of-mail");
   const changesOn = async (host: ClusterHost): Promise<string[]> =>
-    (await host.call("audit", { domain: "db" }))
+    (await host.call("audit", { domain: "mail" }))
       .filter(({ result }) => result === "done")
       .map(({ change }) => change);
 
   beforeAll(async () => {
-    await createDomain(beta, "db");
-    await until("alpha knows of db", async () =>
-      (await alpha.call("list", {})).find(({ name }) => name === "db"),
+    await createDomain(beta, "mail");
+    await until("alpha knows of mail", async () =>
+      (await alpha.call("list", {})).find(({ name }) => name === "mail"),
     );
   });
 
   test("a VM is replicated, labelled and resized from a host that does not have it", async () => {
-    const { remedy } = await refusal(alpha, ["label", "db", "tier=back"], "COMMANDS_NOT_TAKEN");
+    const { remedy } = await refusal(alpha, ["label", "mail", "tier=back"], "COMMANDS_NOT_TAKEN");
     expect(remedy).toContain("`sojourn allow alpha --admin` on beta");
     for (const host of [beta, gamma]) await sojournJson(host, "allow", "alpha", host.name, "--admin");
-    expect(await sojourn(alpha, "label", "db", "tier=back")).toMatchObject({ code: 0, stderr: "on beta:\n" });
-    await sojournJson(alpha, "protect", "db", "--on", "gamma");
-    await sojournJson(alpha, "protect", "db", "--auto", "--every", "1h");
-    const { vbds } = await beta.call("show", { domain: "db" });
-    await sojournJson(alpha, "resize", "db", vbds[0]!.name, "40MiB");
-    await sendPoints(beta, "db");
+    expect(await sojourn(alpha, "label", "mail", "tier=back")).toMatchObject({
+      code: 0,
+      stderr: "on beta:\n",
+    });
+    await sojournJson(alpha, "protect", "mail", "--on", "gamma");
+    await sojournJson(alpha, "protect", "mail", "--auto", "--every", "1h");
+    const { vbds } = await beta.call("show", { domain: "mail" });
+    await sojournJson(alpha, "resize", "mail", vbds[0]!.name, "40MiB");
+    await sendPoints(beta, "mail");
     for (const host of [alpha, beta])
       expect(await changesOn(host)).toEqual(expect.arrayContaining(["label", "protect", "resize"]));
   });
@@ -183,21 +186,21 @@ describe("with `allow --admin`", () => {
     const put = async (role: "view" | "operate"): Promise<number> => {
       const { token } = await alpha.call("token-create", { name: role, role });
       const headers = { authorization: `Bearer ${token}`, "content-type": "application/json" };
-      const address = new URL("/api/v1/domains/db/replication/gamma", url);
+      const address = new URL("/api/v1/domains/mail/replication/gamma", url);
       return (await fetch(address, { method: "PUT", headers, body: '{"keep":3}' })).status;
     };
     expect([await put("view"), await put("operate")]).toEqual([403, 200]);
-    expect((await beta.call("points", { domain: "db" }))[0]).toMatchObject({ keep: 3 });
+    expect((await beta.call("points", { domain: "mail" }))[0]).toMatchObject({ keep: 3 });
   });
 
   test("`logs` prints the log on the VM's host, and Ctrl-C ends `logs --follow` there", async () => {
-    const { id } = await beta.call("show", { domain: "db" });
+    const { id } = await beta.call("show", { domain: "mail" });
     const log = join(beta.dataDir, "run", id, "console.log");
     const text = Array.from({ length: 40_000 }, (_, line) => `line ${line}\n`).join("");
     await writeFile(log, text);
-    expect(await sojourn(alpha, "logs", "db")).toEqual({ code: 0, stdout: text, stderr: "on beta:\n" });
+    expect(await sojourn(alpha, "logs", "mail")).toEqual({ code: 0, stdout: text, stderr: "on beta:\n" });
     const env = { ...environmentOf(), SOJOURN_ADDR: alpha.socketPath };
-    const child = spawn(process.execPath, [EXECUTABLE, "logs", "db", "-f", "-n", "1"], { env });
+    const child = spawn(process.execPath, [EXECUTABLE, "logs", "mail", "-f", "-n", "1"], { env });
     const lines = createInterface({ input: child.stdout })[Symbol.asyncIterator]();
     expect((await lines.next()).value).toBe("line 39999");
     await appendFile(log, "more\n");
@@ -210,31 +213,31 @@ describe("with `allow --admin`", () => {
   });
 
   test("the VM's host backs it up and restores it, with a folder of its own", async () => {
-    const relative = await refusal(alpha, ["backup", "db", "--to", "here"], "FILE_UNUSABLE");
+    const relative = await refusal(alpha, ["backup", "mail", "--to", "here"], "FILE_UNUSABLE");
     expect(relative.remedy).toContain("absolute path on beta");
-    const missing = await refusal(alpha, ["backup", "db", "--to", join(folder(), "a/b")], "FILE_UNUSABLE");
+    const missing = await refusal(alpha, ["backup", "mail", "--to", join(folder(), "a/b")], "FILE_UNUSABLE");
     expect(missing.message).toMatch(/^on beta: /);
-    await sojournJson(alpha, "stop", "db");
-    expect(await sojournJson(alpha, "backup", "db", "--to", folder())).not.toHaveProperty("since");
-    const saved = sha256(await vbdPath(beta, "db"));
-    expect((await beta.call("show", { domain: "db" })).backup?.last).toMatchObject({
+    await sojournJson(alpha, "stop", "mail");
+    expect(await sojournJson(alpha, "backup", "mail", "--to", folder())).not.toHaveProperty("since");
+    const saved = sha256(await vbdPath(beta, "mail"));
+    expect((await beta.call("show", { domain: "mail" })).backup?.last).toMatchObject({
       hostName: "beta",
       folder: folder(),
     });
-    expect(await sojournJson(alpha, "backup", "db", "--to", folder())).toMatchObject({ readBytes: 0 });
-    await sojournJson(alpha, "start", "db");
+    expect(await sojournJson(alpha, "backup", "mail", "--to", folder())).toMatchObject({ readBytes: 0 });
+    await sojournJson(alpha, "start", "mail");
     await until(
       "the guest has written",
-      async () => sha256(await vbdPath(beta, "db")) !== saved || undefined,
+      async () => sha256(await vbdPath(beta, "mail")) !== saved || undefined,
     );
-    expect(await sojourn(alpha, "restore", "db", "--from", folder())).toMatchObject({ code: 2 });
-    const restored = await sojourn(alpha, "restore", "db", "--from", folder(), "--yes");
+    expect(await sojourn(alpha, "restore", "mail", "--from", folder())).toMatchObject({ code: 2 });
+    const restored = await sojourn(alpha, "restore", "mail", "--from", folder(), "--yes");
     expect(restored).toMatchObject({
       code: 0,
-      stdout: expect.stringContaining("`sojourn purge db --on beta`"),
+      stdout: expect.stringContaining("`sojourn purge mail --on beta`"),
     });
-    expect(sha256(await vbdPath(beta, "db"))).toBe(saved);
-    expect((await sojourn(alpha, "purge", "db", "--on", "beta")).stdout).toContain("deleted ");
+    expect(sha256(await vbdPath(beta, "mail"))).toBe(saved);
+    expect((await sojourn(alpha, "purge", "mail", "--on", "beta")).stdout).toContain("deleted ");
     for (const host of [alpha, beta])
       expect(await changesOn(host)).toEqual(
         expect.arrayContaining(["backup-to", "restore", "remove-left-over"]),
@@ -243,7 +246,7 @@ describe("with `allow --admin`", () => {
 
   test("a restore that was interrupted at its question leaves the folder unlocked", async () => {
     const client = await ControlClient.connect({ socketPath: alpha.socketPath });
-    const params = { id: randomUUID(), domain: "db", from: folder(), daemonReads: { isSalvage: false } };
+    const params = { id: randomUUID(), domain: "mail", from: folder(), daemonReads: { isSalvage: false } };
     await new Promise((onEvent, reject) => client.call("restore", params, { onEvent }).catch(reject));
     expect(await isFolderLocked(folder())).toBe(true);
     await client.close();
@@ -253,18 +256,18 @@ describe("with `allow --admin`", () => {
   test("`restore --as` and `destroy --purge` mean this host, unless another one is named", async () => {
     const hostOf = async (host: ClusterHost, domain: string) =>
       (await host.call("show", { domain })).hostName;
-    await sojournJson(alpha, "restore", "db", "--from", folder(), "--as", "near");
-    await sojournJson(alpha, "restore", "db", "--from", folder(), "--as", "far", "--to", "gamma");
+    await sojournJson(alpha, "restore", "mail", "--from", folder(), "--as", "near");
+    await sojournJson(alpha, "restore", "mail", "--from", folder(), "--as", "far", "--to", "gamma");
     expect([await hostOf(alpha, "near"), await hostOf(gamma, "far")]).toEqual(["alpha", "gamma"]);
-    await refusal(alpha, ["destroy", "db", "--purge", "--only-copy"], "DOMAIN_ELSEWHERE");
-    await sojournJson(alpha, "end", "replication", "db");
-    await sojournJson(alpha, "destroy", "db", "--purge", "--on", "gamma");
-    expect(await hostOf(beta, "db")).toBe("beta");
-    await sojournJson(alpha, "backup", "db", "--forget");
+    await refusal(alpha, ["destroy", "mail", "--purge", "--only-copy"], "DOMAIN_ELSEWHERE");
+    await sojournJson(alpha, "end", "replication", "mail");
+    await sojournJson(alpha, "destroy", "mail", "--purge", "--on", "gamma");
+    expect(await hostOf(beta, "mail")).toBe("beta");
+    await sojournJson(alpha, "backup", "mail", "--forget");
     for (const [name, host] of [
       ["near", "alpha"],
       ["far", "gamma"],
-      ["db", "beta"],
+      ["mail", "beta"],
     ] as const)
       await sojournJson(alpha, "destroy", name, "--purge", "--only-copy", "--on", host);
   });

@@ -148,7 +148,7 @@ describe.skipIf(LACK !== undefined)(
       const { stream, ended } = await openFarStream(client, "console", { domain: "vm" });
       let said = "";
       stream.on("data", (data) => (said += data));
-      await until("the guest prints", () => said.includes("..") || undefined);
+      await Promise.race([ended, until("the guest prints", () => said.includes("..") || undefined)]);
       said = "";
       stream.write("R");
       await until("the guest has booted again", () => said.includes("B") || undefined);

@@ -119,6 +119,16 @@ describe.skipIf(whyMissing("46c5462d"))("when 0.6.0 is upgraded", () => {
     expect(await ask("verify", "home")).toMatchObject({ ok: true });
   });
 
+  test("a released host takes the commands that it knows, and the user learns that it needs an update for others", async () => {
+    await beta.call("allow", { host: "alpha" });
+    await expect(alpha.call("label", { domain: "visitor", group: "a" })).rejects.toMatchObject({
+      code: "COMMAND_TOO_NEW",
+      remedy: "update Sojourn on beta; or run this on beta",
+    });
+    expect(await alpha.call("drained", { host: "beta" })).toEqual([]);
+    await beta.call("disallow", { host: "alpha" });
+  });
+
   test("a released and an upgraded host migrate domains to each other, and use each other's copies", async () => {
     // The copy on alpha was written by the released version. The present version must be able to use it.
     expect(await beta.call("migrate", { domain: "visitor", to: "alpha" })).toMatchObject({

@@ -2,14 +2,14 @@
 
 import { once } from "node:events";
 import { connect } from "node:net";
-import { PassThrough } from "node:stream";
 import { text } from "node:stream/consumers";
 import { withStandardStreamsOnly } from "../../../storage/files/inherited-descriptors.ts";
 import { untilAborted } from "../../../storage/turns.ts";
 import type { Api, ApiCall, ApiHandlers, DomainDetail } from "../../contract/api.ts";
 import { NodeError } from "../../errors/errors.ts";
 import { consoleOf, type GuestConsole, logArguments } from "../../hypervisors/guest-console.ts";
-import { startChild } from "../../system/child-process.ts";
+import { type Child, startChild } from "../../system/child-process.ts";
+import { openPseudoTerminal } from "../../system/pseudo-terminal.ts";
 import type { ApiDeps } from "../deps.ts";
 import { showDomain } from "../domains/domain-detail.ts";
 import { domainHere } from "../names.ts";
@@ -48,9 +48,9 @@ export function consoleHandlers(deps: ApiDeps): Pick<ApiHandlers, Methods> {
   return {
     logs: (params, call) =>
       serve(params, call, async (shown) =>
-        program("tail", await logArguments(shown, { ...params, dataDir: deps.dataDir })),
+        openLog(await logArguments(shown, { ...params, dataDir: deps.dataDir })),
       ),
-    console: (params, call) => serve(params, call, (shown) => openConsole(consoleOf(shown))),
+    console: (params, call) => serve(params, call, (shown) => openConsole(shown, consoleOf(shown))),
     "read-stream": async ({ id, offset }, { signal }) => {
       const bytes = await streams
         .get(id)
@@ -65,46 +65,53 @@ export function consoleHandlers(deps: ApiDeps): Pick<ApiHandlers, Methods> {
   };
 }
 
-async function openConsole(found: GuestConsole): Promise<Source> {
-  if ("command" in found) {
-    // `script` gives the hypervisor's program the terminal that it needs.
-    const line = `exec ${found.command.join(" ")} "$SOJOURN_GUEST"`;
-    return program("script", ["-qefc", line, "/dev/null"], {
-      SHELL: "/bin/sh",
-      SOJOURN_GUEST: found.knownAs,
-    });
-  }
-  const socket = connect(found.socketPath);
-  await once(socket, "connect");
-  return { stream: new HeldStream(socket, socket), close: () => socket.destroy() };
-}
-
-/** Only a program with `terminalEnv` gets the user's input. It is ended when that input ends. */
-async function program(
-  name: string,
-  args: readonly string[],
-  terminalEnv?: Record<string, string>,
-): Promise<Source> {
-  // The program must not outlive a daemon that is killed: it would keep the console busy.
-  const line = withStandardStreamsOnly("setpriv", ["--pdeathsig", "KILL", name, ...args]);
-  const child = await startChild(...line, {
-    stdio: [terminalEnv ? "pipe" : "ignore", "pipe", "pipe"],
-    env: { ...process.env, ...terminalEnv },
+async function openLog(args: readonly string[]): Promise<Source> {
+  // `tail` must not outlive a daemon that is killed.
+  const watching = args.includes("-F") ? [`--pid=${process.pid}`] : [];
+  const child = await startChild(...withStandardStreamsOnly("tail", [...watching, ...args]), {
+    stdio: ["ignore", "pipe", "pipe"],
   });
-  let isEnded = false;
-  const end = (): void => {
-    isEnded = true;
-    child.kill("SIGKILL");
-  };
-  // `script` would type Ctrl-D at the end of its input, which logs the guest's user out.
-  const keys = new PassThrough().once("end", end);
-  if (child.stdin !== null) keys.pipe(child.stdin.on("error", end), { end: false });
-  const failure = Promise.all([once(child, "exit"), text(child.stderr!)]).then(([[code], said]) =>
-    code === 0 || isEnded ? undefined : said.trim().slice(0, 1000) || `it has ended with exit code ${code}`,
-  );
   const close = (): void => {
-    end();
+    child.kill();
     child.stdout!.destroy();
   };
-  return { stream: new HeldStream(child.stdout!, terminalEnv && keys), failure, close };
+  return { stream: new HeldStream(child.stdout!), failure: failureOf(child), close };
+}
+
+async function openConsole({ name }: DomainDetail, found: GuestConsole): Promise<Source> {
+  if ("socketPath" in found) {
+    const socket = connect(found.socketPath);
+    await once(socket, "connect");
+    return { stream: new HeldStream(socket, socket), close: () => socket.destroy() };
+  }
+  const terminal = openPseudoTerminal();
+  if (terminal === undefined)
+    throw new NodeError("CONSOLE_FAILED", { domain: name, reason: "no pseudo-terminal is free" });
+  const { path, output, keys } = terminal;
+  const stream = new HeldStream(output, keys);
+  const close = (): void => void output.destroy();
+  // The first process of a session that opens a terminal is controlled by it.
+  const line = withStandardStreamsOnly("sh", [
+    "-c",
+    'exec "$@" <>"$0" >&0',
+    path,
+    ...found.command,
+    found.knownAs,
+  ]);
+  const child = await startChild(...line, { stdio: ["ignore", "ignore", "pipe"], detached: true }).catch(
+    (error: unknown) => {
+      close();
+      throw error;
+    },
+  );
+  keys.once("finish", close);
+  const failure = failureOf(child).then((reason) => (keys.writableEnded ? undefined : reason));
+  // A program that has failed may never have opened the terminal.
+  void failure.then((reason) => reason !== undefined && close());
+  return { stream, failure, close };
+}
+
+async function failureOf(child: Child): Promise<string | undefined> {
+  const [[code], said] = await Promise.all([once(child, "exit"), text(child.stderr!)]);
+  return code === 0 ? undefined : said.trim().slice(0, 1000) || "its program has ended";
 }

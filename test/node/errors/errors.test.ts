@@ -166,7 +166,7 @@ const EXAMPLES: { [Code in NodeErrorCode]: NodeErrorFacts<Code> } = {
   HOST_TOO_OLD: { older: "bravo", newer: "alpha", oldest: "0.6.0", version: "0.7.0" },
   PEER_VERSION: { host: "bravo", ours: 41, theirs: 43 },
   PEER_REFUSED: { host: "bravo", reason: "a moon phase" },
-  CONSOLE_FAILED: { domain: "web", reason: "script: not found" },
+  CONSOLE_FAILED: { domain: "web", reason: "virsh: not found" },
   COMMAND_TOO_NEW: { host: "bravo" },
   COMMANDS_NOT_TAKEN: { host: "bravo", from: "alpha", command: "migrate" },
   COMMAND_UNANSWERED: { host: "bravo", reason: "the link is down" },
