@@ -1,7 +1,7 @@
 /** Tests the methods that a host forwards because their contract says so. */
 
 import { once } from "node:events";
-import { afterEach, beforeEach, expect, test } from "vitest";
+import { afterEach, beforeEach, expect, onTestFinished, test, vi } from "vitest";
 import type { ApiHandlers } from "../../../../node/contract/api.ts";
 import { API_METHODS, isForwardedByContract, methodOf } from "../../../../node/contract/methods.ts";
 import { decodeJson, encodeJson } from "../../../../node/control/peers/request.ts";
@@ -167,6 +167,27 @@ test.each([false, true])(
       .toEqual(["done", "done"]);
   },
 );
+
+test("if the asking daemon is killed, the other host's handler notices after a minute that its user has gone", async () => {
+  const begun = Promise.withResolvers<AbortSignal>();
+  const { alpha } = await stage({
+    destroy: (_, { signal }) => {
+      begun.resolve(signal);
+      return once(signal, "abort").then(() => DONE);
+    },
+  });
+  const answer = alpha.call("destroy", { domain: "web" });
+  const signal = await begun.promise;
+  vi.useFakeTimers({ toFake: ["setTimeout"] });
+  onTestFinished(() => void vi.useRealTimers());
+  alpha.sender.stop();
+  alpha.cut();
+  expect(await answer).toMatchObject({ error: { code: "COMMAND_UNANSWERED" } });
+  await vi.advanceTimersByTimeAsync(59_000);
+  expect(signal.aborted).toBe(false);
+  await vi.advanceTimersByTimeAsync(2_000);
+  expect(signal.aborted).toBe(true);
+});
 
 test("a command takes two round trips, and a console's keys take one", async () => {
   const { alpha, beta } = await stage({ destroy: () => DONE, "write-stream": () => ({}) });
