@@ -3,12 +3,13 @@
 import { DomainFolder } from "../../../node/hypervisors/domain-folder.ts";
 import { BLOCK_SIZE_BYTES } from "../../../protocol/units.ts";
 import { pause, within } from "../../harness/waiting.ts";
-import { type Contents, isSame } from "./contents.ts";
+import { type Contents, differenceOf, isSame, stampsOf } from "./contents.ts";
 import type { Dice } from "./dice.ts";
+import { Fault } from "./fault.ts";
 import { type Model, ROOT_DISK } from "./model.ts";
 import { RESTING } from "./read-log.ts";
 import type { Site } from "./site.ts";
-import { nbdWriter, type Run, serialWriter, type Writer } from "./writers.ts";
+import { type Margins, nbdWriter, type Run, SECTOR_BYTES, serialWriter, type Writer } from "./writers.ts";
 
 export const IDLE_GUEST: string = JSON.stringify({
   fillBytes: 0,
@@ -28,6 +29,7 @@ export type GuestParts = { site: Site; model: Model; dice: Dice };
 export class Guest {
   readonly #deps: GuestParts;
   #stamp = 0;
+  #wrongRead: Fault | undefined;
   /** The disks with the write that has no answer yet, and the time of its request. */
   #unanswered: { contents: Contents; sinceMs: number } | undefined;
 
@@ -60,7 +62,10 @@ export class Guest {
     let isOver = false;
     const writing = this.#connected(async (round) => {
       while (!isOver) await Promise.race([Promise.all([round(), pause(BUSY_PAUSE_MS)]), givenUp]);
-    }).catch(() => undefined);
+    }).catch((error: unknown) => {
+      // The guest's requests fail when it has left, but none may return wrong data.
+      if (error instanceof Fault && error.kind === "wrong-contents") this.#wrongRead = error;
+    });
     try {
       return await work;
     } finally {
@@ -73,6 +78,7 @@ export class Guest {
 
   /** A write without an answer may have happened or not. `files`: the VM's disks. */
   settle(files: Contents): void {
+    if (this.#wrongRead !== undefined) throw this.#wrongRead;
     const last = this.#unanswered;
     this.#unanswered = undefined;
     if (last !== undefined && isSame(files, last.contents))
@@ -113,18 +119,41 @@ export class Guest {
     }
   }
 
+  /**
+   * Reads the blocks that the guest is about to overwrite, and their neighbours. Throws if one is wrong. Returns some sectors
+   * of the neighbours, so that the write covers them only in part. Reads nothing while the lab has damaged a block.
+   */
+  async #readBack(disk: string, stamps: Uint32Array, { first, count }: Run, writer: Writer): Promise<Margins | undefined> {
+    const { model } = this.#deps;
+    const [start, end] = [first - 1, first + count + 1];
+    const isInside = start >= RESTING.first + RESTING.count && end <= stamps.length;
+    if (writer.read === undefined || !isInside || model.spoilt !== undefined || model.isRotting) return undefined;
+    const bytes = await writer.read(disk, { first: start, count: end - start });
+    const found = stamps.slice();
+    found.set(stampsOf(bytes), start);
+    const difference = differenceOf(new Map([[disk, found]]), new Map([[disk, stamps]]));
+    if (difference !== undefined) throw new Fault("wrong-contents", `the guest reads that ${difference}`);
+    const marginBytes = (number: number): number => (number * SECTOR_BYTES) % BLOCK_SIZE_BYTES;
+    const lastStart = bytes.length - BLOCK_SIZE_BYTES;
+    return {
+      before: bytes.subarray(BLOCK_SIZE_BYTES - marginBytes(first), BLOCK_SIZE_BYTES),
+      after: bytes.subarray(lastStart, lastStart + marginBytes(count)),
+    };
+  }
+
   async #writeRun(disk: string, writer: Writer): Promise<void> {
     const { model, dice } = this.#deps;
     const { contents } = model.history.present;
     const stamps = new Uint32Array(model.vm.disks.get(disk)! / BLOCK_SIZE_BYTES);
     stamps.set(contents.get(disk)?.subarray(0, stamps.length) ?? []);
     const { first, count } = this.#draw(disk, stamps.length, writer);
+    const margins = await this.#readBack(disk, stamps, { first, count }, writer);
     const run = stamps.subarray(first, first + count);
     const isZeroing = dice.chance(0.15) && run.some((stamp) => stamp !== 0);
     for (const block of run.keys()) run[block] = isZeroing ? 0 : ++this.#stamp;
     const write = { contents: new Map([...contents, [disk, stamps]]), sinceMs: Date.now() };
     this.#unanswered = write;
-    await writer.write(disk, first, run);
+    await writer.write(disk, first, run, margins);
     this.#unanswered = undefined;
     model.history.wrote(write.contents, write.sinceMs);
   }

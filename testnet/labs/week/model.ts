@@ -116,6 +116,8 @@ export class Model {
   wasThrottled = false;
   /** The present command may read a damaged file, and refuse for that reason. */
   mayMeetDamage = false;
+  /** The present step has damaged a file, and has not had it mended yet. */
+  isRotting = false;
   /** The hosts whose replica was ever in `tampered`. Their last check may still say so. */
   readonly onceTampered: Set<string> = new Set();
   /** By host: when the lab has last written to its replica, or cut that short. Only older points may count as changed. */

@@ -12,19 +12,24 @@ import { UNWRITTEN_BLOCKS } from "./layers.ts";
 
 export type Run = { first: number; count: number };
 
+/** The sectors just before and after a run, as they are. With them, a request begins and ends within a block. */
+export type Margins = { before: Buffer; after: Buffer };
+
 export type Writer = {
   disks: readonly string[];
   /** Draws blocks that one request can write, so that no snapshot has only some of them. `blocks`: the disk's size. */
   draw(disk: string, blocks: number, dice: Dice): Run;
   /** Returns when the blocks are on disk. The stamps are all 0, or rise by 1. */
-  write(disk: string, first: number, stamps: Uint32Array): Promise<void>;
+  write(disk: string, first: number, stamps: Uint32Array, margins?: Margins): Promise<void>;
+  /** Only a writer that has this takes margins. */
+  read?(disk: string, run: Run): Promise<Buffer>;
   close(): void;
 };
 
 const NBD_BLOCKS_MAX = 32;
 /** The BIOS may split a longer write. An aligned group of this size also lies within one cluster of an image. */
 const GROUP_BLOCKS = 8;
-const SECTOR_BYTES = 512;
+export const SECTOR_BYTES = 512;
 const ANSWER_BYTES = 4;
 
 /** The embedded guest has nothing to do, and this process writes through that guest's own NBD exports. */
@@ -47,11 +52,13 @@ export async function nbdWriter(folder: DomainFolder): Promise<Writer> {
       const count = 1 + dice.below(NBD_BLOCKS_MAX);
       return { count, first: dice.below(blocks - count + 1) };
     },
-    async write(disk, first, stamps) {
+    async write(disk, first, stamps, { before, after } = { before: Buffer.alloc(0), after: Buffer.alloc(0) }) {
       const [client, offset] = [clients.get(disk)!, first * BLOCK_SIZE_BYTES];
       if (stamps[0] === 0) await client.writeZeroes(offset, stamps.length * BLOCK_SIZE_BYTES, { fua: true });
-      else await client.write(offset, bytesOf(stamps), { fua: true });
+      else await client.write(offset - before.length, Buffer.concat([before, bytesOf(stamps), after]), { fua: true });
     },
+    read: async (disk, { first, count }) =>
+      Buffer.from(await clients.get(disk)!.read(first * BLOCK_SIZE_BYTES, count * BLOCK_SIZE_BYTES)),
     close,
   };
 }

@@ -64,9 +64,11 @@ const rot: Action = {
     const harm = await damageOne(operator, step);
     operator.note(harm?.says ?? "there is nothing to damage");
     if (harm === undefined) return;
+    model.isRotting = true;
     if (place === undefined) await afterDamageOnHost(operator, step, harm);
     else if (model.exports.has(place)) await afterDamageOfExport(operator, place, harm);
     else await afterDamageOfBackup(operator, step, harm);
+    model.isRotting = false;
     operator.remedies = [];
   },
 };
