@@ -335,7 +335,7 @@ async function lossesOfMissingDisks(
     const hostName = await nameOf(host);
     const backUp = toType`sojourn backup ${record.name} --point ${point === undefined ? "POINT" : nameOfPoint(point)} --to FOLDER`;
     losses.push(
-      `${what} on ${hostName} may be the only newer replica of ${missing.join(", ")}, and new points replace it; to keep it, first type ${backUp} there`,
+      `${what} on ${hostName} may be the only newer replica of ${missing.join(", ")}, and stays there for a week; to keep it longer, type ${backUp} there`,
     );
   }
   return losses;

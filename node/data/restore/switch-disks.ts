@@ -65,6 +65,8 @@ export async function commitOver(deps: SwitchDeps, { plan, reserves, note }: Swi
   const { record: before, vbds: present } = await closedAsPlanned(deps, plan);
   const missing = present.filter(({ path }) => !isPresent(path)).map(({ name }) => name);
   const unkept = [...new Set([...unsavedDisks(before), ...missing])];
+  // A replica may have the only copy of a missing disk.
+  if (missing.length > 0) await domains.vbds.onForeignWrite(before);
   const renames = await prepareReplaced(deps, {
     plan,
     record: { ...before, config: withUnsavedDisks(before.config, unkept) },

@@ -265,6 +265,21 @@ test("the plan names a replica's newer point if the disk's file is lost", async 
   );
 });
 
+test("a replica keeps its newer point if a restore cannot keep the disk that it replaces", async () => {
+  await sendPoint();
+  await hosts.write(0, 0, 2);
+  await sendPoint();
+  const [newer] = await hosts.points.list(ID);
+  await powerOff();
+  await hosts.alpha.domains.closeLeft(await hosts.alpha.domains.mine(ID));
+  rmSync(await rootPath());
+  await restore("3.1");
+  await replication.protect("web", { host: "beta", name: "beta", everyMs: 3_600_000 });
+  await replication.catchUp(ID);
+  expect(replication.look(ID).flatMap(({ problem }) => problem ?? [])).toEqual([]);
+  expect(await hosts.points.list(ID)).toContainEqual(expect.objectContaining({ name: newer!.name, isLaterState: true }));
+});
+
 test("an undo that was interrupted between two disks is finished", async () => {
   const { paths, parts } = hosts.alpha;
   const moves = ["root", "data"].map((name) => {
