@@ -212,6 +212,31 @@ describe.skipIf(LACK !== undefined)(
       expect(await backUp()).toEqual({ isWhole: false, bytes: [FIRST, WRITTEN] });
     });
 
+    it("a replica keeps its point if the disk is overwritten just before `virsh start`", async () => {
+      await create("raw");
+      await protect();
+      await replicated(0);
+      await alpha.call("destroy", { domain });
+      await alpha.stop();
+      await sh(`cp ${next} ${disk}; virsh start ${domain}`);
+      await alpha.start();
+      await until("beta names the point that it keeps", async () =>
+        (await beta.call("status", {})).wants.find((want) => want.code === "COPY_NEWER" && want.domain === domain),
+      );
+    });
+
+    it("a VM stays on its host if a hook at the destination writes to its disk", async () => {
+      await create("raw");
+      await migrate();
+      await guestWrites(beta);
+      const hook = "/etc/libvirt/hooks/qemu.d/writes";
+      const write = `qemu-io -f raw -c 'write -P 0x${NEXT} 0 4k' ${disk}`;
+      await writeFile(libvirt.path("alpha", hook), `#!/bin/sh\n[ "$2" != prepare ] || ${write} >&2\n`, { mode: 0o755 });
+      await expect(migrate(beta, alpha)).rejects.toThrow(`has written to ${disk}`).finally(() => sh(`rm ${hook}`));
+      await migrate(beta, alpha);
+      expect(await bytesOn(alpha)).toEqual([FIRST, WRITTEN]);
+    });
+
     it("a VM that was registered while it ran is replicated to the host that it has left, with only the changes", async () => {
       const scatter = (): string =>
         `truncate -s 32G ${disk}; for n in $(seq 31); do dd if=/dev/urandom of=${disk} bs=1M seek=$((n * 1024)) count=1 conv=notrunc; done`;

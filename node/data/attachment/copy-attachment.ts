@@ -14,6 +14,7 @@ import { FileBlockStore } from "../../../storage/blocks/file-block-store.ts";
 import { Qcow2FileStore } from "../../../storage/blocks/qcow2-file-store.ts";
 import { reservedBytesOf } from "../../../storage/blocks/reserved-space.ts";
 import { UnflushedBlocks } from "../../../storage/blocks/unflushed-blocks.ts";
+import { writeMarkOf } from "../../../storage/files/file-identity.ts";
 import { type NamedFile, usedPath } from "../../../storage/files/held-file.ts";
 import type { WritableFile } from "../../../storage/files/writable-file.ts";
 import type { SumFile } from "../../../storage/sums/sum-file.ts";
@@ -86,6 +87,9 @@ export class CopyAttachment implements Copies {
   readonly #bulk: readonly BulkData[];
   readonly #arriving: Arriving | undefined;
   readonly #undo: Undo | undefined;
+  readonly #arrivals = new Set<Promise<void>>();
+  /** Set while arriving blocks have to wait. Never rejects. */
+  #held: Promise<unknown> | undefined;
 
   private constructor(
     stores: readonly FdBlockStore[],
@@ -142,7 +146,30 @@ export class CopyAttachment implements Copies {
     return this.#stores.map(({ link }) => link);
   }
 
-  async arrive(vbd: VbdIndex, blocks: ArrivedBlocks): Promise<void> {
+  arrive(vbd: VbdIndex, blocks: ArrivedBlocks): Promise<void> {
+    if (this.#held !== undefined) return this.#held.then(() => this.arrive(vbd, blocks));
+    const arrival = this.#write(vbd, blocks).finally(() => this.#arrivals.delete(arrival));
+    this.#arrivals.add(arrival);
+    return arrival;
+  }
+
+  /** Holds arriving blocks back while `work` runs. Also returns the disks that another program has written to meanwhile. */
+  watch<T>(work: () => Promise<T>): Promise<{ result: T; written: VbdIndex[] }> {
+    const marks = (): Promise<string[]> =>
+      Promise.all(this.links.map((link) => writeMarkOf(link, { isFlushed: false })));
+    const watching = Promise.allSettled([this.#held, ...this.#arrivals]).then(async () => {
+      const before = await marks();
+      const result = await work();
+      return { result, written: (await marks()).flatMap((mark, vbd) => (mark === before[vbd] ? [] : [vbd])) };
+    });
+    const held: Promise<unknown> = Promise.allSettled([watching]).then(() => {
+      if (this.#held === held) this.#held = undefined;
+    });
+    this.#held = held;
+    return watching;
+  }
+
+  async #write(vbd: VbdIndex, blocks: ArrivedBlocks): Promise<void> {
     await this.#arriving?.(blocks.data.length);
     const store = this.store(vbd);
     await this.#undo?.save(vbd, store, [...blocks.runs, ...blocks.zeroes]);

@@ -38,6 +38,7 @@ export class CopyEdit {
   readonly #domain: string;
   #record: PointRecord | undefined;
   #files: readonly { path: string; id: string | undefined }[] = [];
+  #spoilt: string | undefined;
   #logs: (EditLog | undefined)[] = [];
 
   private constructor(deps: Deps, domain: string, sums: DiskSums) {
@@ -83,8 +84,15 @@ export class CopyEdit {
     return held;
   }
 
-  /** Says which file has been deleted or replaced, so that its path lacks the written blocks; undefined if none has. */
+  /** Notes that another program has written to a disk's file during the edit. Returns the new `displacement`. */
+  spoil(vbd: number, writer: string): string {
+    this.#spoilt = `${writer} has written to ${this.#files[vbd]!.path}`;
+    return this.#spoilt;
+  }
+
+  /** Says which path lacks the written blocks, because its file was deleted, replaced or spoilt; undefined if none does. */
   get displacement(): string | undefined {
+    if (this.#spoilt !== undefined) return this.#spoilt;
     const file = this.#files.find(({ path, id }) => fileIdOf(path) !== id);
     return file && `another program has deleted or replaced ${file.path}`;
   }

@@ -340,7 +340,18 @@ export class DomainReception {
     this.#reserved = spec;
     this.#hasReceivedGuest = true;
     domains.vbds.reserve(spec, generation + 1);
-    return domains.hypervisor(domain.hypervisor).migrateIn(spec);
+    return this.#startGuest(spec);
+  }
+
+  /** libvirt runs the host's hooks when it starts the guest. The guest's memory would not fit a disk that they have changed. */
+  async #startGuest(spec: DomainSpec): Promise<IncomingMemory> {
+    const hypervisor = this.#deps.domains.hypervisor(this.#incoming.domain.hypervisor);
+    if (hypervisor.manager === undefined || this.#copies === undefined) return hypervisor.migrateIn(spec);
+    const { result: memory, written } = await this.#copies.watch(() => hypervisor.migrateIn(spec));
+    if (written[0] === undefined) return memory;
+    const reason = this.#edit!.spoil(written[0], "a hook of libvirt or another program");
+    await memory.discard();
+    throw new Error(`${reason} while the guest was arriving; stop the VM to move it, or change the hook`);
   }
 
   /** Ends a guest that an interrupted fence has left here. `start` would resume its old memory on the new disks. */
