@@ -261,11 +261,15 @@ describe.skipIf(LACK !== undefined)(
       // No undo log leads back to a point under other names, so a migration sets that aside.
       await move();
       await point();
+      const { name } = (await beta.call("show", { domain: vm })).protection![0]!.point!;
       await beta.call("unprotect", { domain: vm });
       await exchange("sdc", "sdb");
       await move();
       const kept = (await alpha.call("points", { domain: vm })).flatMap(({ kept = [] }) => kept);
-      expect(kept.filter(({ setAsideUntil }) => setAsideUntil)).toHaveLength(1);
+      const last = kept.find((each) => each.name === name);
+      expect(last).toHaveProperty("setAsideUntil");
+      // The restart by `virsh` has not counted as another program's write.
+      expect(last).not.toHaveProperty("laterStateUntil");
 
       const { id } = await alpha.call("show", { domain: vm });
       await sojourn(beta, `destroy ${vm} --purge`);

@@ -221,7 +221,9 @@ describe.skipIf(LACK !== undefined)(
       await sh(`cp ${next} ${disk}; virsh start ${domain}`);
       await alpha.start();
       await until("beta names the point that it keeps", async () =>
-        (await beta.call("status", {})).wants.find((want) => want.code === "COPY_NEWER" && want.domain === domain),
+        (await beta.call("status", {})).wants.find(
+          (want) => want.code === "COPY_NEWER" && want.domain === domain,
+        ),
       );
     });
 
@@ -231,8 +233,12 @@ describe.skipIf(LACK !== undefined)(
       await guestWrites(beta);
       const hook = "/etc/libvirt/hooks/qemu.d/writes";
       const write = `qemu-io -f raw -c 'write -P 0x${NEXT} 0 4k' ${disk}`;
-      await writeFile(libvirt.path("alpha", hook), `#!/bin/sh\n[ "$2" != prepare ] || ${write} >&2\n`, { mode: 0o755 });
-      await expect(migrate(beta, alpha)).rejects.toThrow(`has written to ${disk}`).finally(() => sh(`rm ${hook}`));
+      await writeFile(libvirt.path("alpha", hook), `#!/bin/sh\n[ "$2" != prepare ] || ${write} >&2\n`, {
+        mode: 0o755,
+      });
+      await expect(migrate(beta, alpha))
+        .rejects.toThrow(`has written to ${disk}`)
+        .finally(() => sh(`rm ${hook}`));
       await migrate(beta, alpha);
       expect(await bytesOn(alpha)).toEqual([FIRST, WRITTEN]);
     });

@@ -123,11 +123,17 @@ export class Guest {
    * Reads the blocks that the guest is about to overwrite, and their neighbours. Throws if one is wrong. Returns some sectors
    * of the neighbours, so that the write covers them only in part. Reads nothing while the lab has damaged a block.
    */
-  async #readBack(disk: string, stamps: Uint32Array, { first, count }: Run, writer: Writer): Promise<Margins | undefined> {
+  async #readBack(
+    disk: string,
+    stamps: Uint32Array,
+    { first, count }: Run,
+    writer: Writer,
+  ): Promise<Margins | undefined> {
     const { model } = this.#deps;
     const [start, end] = [first - 1, first + count + 1];
     const isInside = start >= RESTING.first + RESTING.count && end <= stamps.length;
-    if (writer.read === undefined || !isInside || model.spoilt !== undefined || model.isRotting) return undefined;
+    if (writer.read === undefined || !isInside || model.spoilt !== undefined || model.isRotting)
+      return undefined;
     const bytes = await writer.read(disk, { first: start, count: end - start });
     const found = stamps.slice();
     found.set(stampsOf(bytes), start);

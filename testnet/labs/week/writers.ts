@@ -52,10 +52,18 @@ export async function nbdWriter(folder: DomainFolder): Promise<Writer> {
       const count = 1 + dice.below(NBD_BLOCKS_MAX);
       return { count, first: dice.below(blocks - count + 1) };
     },
-    async write(disk, first, stamps, { before, after } = { before: Buffer.alloc(0), after: Buffer.alloc(0) }) {
+    async write(
+      disk,
+      first,
+      stamps,
+      { before, after } = { before: Buffer.alloc(0), after: Buffer.alloc(0) },
+    ) {
       const [client, offset] = [clients.get(disk)!, first * BLOCK_SIZE_BYTES];
       if (stamps[0] === 0) await client.writeZeroes(offset, stamps.length * BLOCK_SIZE_BYTES, { fua: true });
-      else await client.write(offset - before.length, Buffer.concat([before, bytesOf(stamps), after]), { fua: true });
+      else
+        await client.write(offset - before.length, Buffer.concat([before, bytesOf(stamps), after]), {
+          fua: true,
+        });
     },
     read: async (disk, { first, count }) =>
       Buffer.from(await clients.get(disk)!.read(first * BLOCK_SIZE_BYTES, count * BLOCK_SIZE_BYTES)),

@@ -209,11 +209,11 @@ export class HostVbds {
     // QEMU may still write to an image when it closes it, and so may a migration.
     if (holdsDisks || (await this.postCopyOf(record)) !== undefined) return;
     const { id } = record;
-    const vbds = await this.#deps.metadata.vbds.list(id);
-    await this.#crashes.note(
-      id,
-      vbds.filter(({ identity }) => identity === undefined),
-    );
+    // Open disks are about to go back to our exports, which enlarges a qcow2 image.
+    const isOpen = this.#attachments.has(id);
+    const vbds = withFormats(record, await this.#deps.metadata.vbds.list(id));
+    const unclosed = vbds.filter(({ identity, isQcow2 }) => identity === undefined && !(isOpen && isQcow2));
+    await this.#crashes.note(id, unclosed);
   }
 
   /** Reports another program's write since `noteEnd`. Call this before this host or the next guest writes to the disks. */

@@ -112,7 +112,10 @@ export function wereChangedBeforeStart(
 ): boolean {
   return vbds.some(({ identity }) => {
     const { inode = "", ctimeNs } = (identity ?? {}) as Partial<FileIdentity>;
-    return ctimes.size > 0 && ctimeNs !== undefined && ctimes.get(inode) !== ctimeNs;
+    if (ctimes.size === 0 || ctimeNs === undefined) return false;
+    const noted = ctimes.get(inode);
+    // An earlier time means that the guest was started while this host was still closing the file.
+    return noted === undefined || BigInt(noted) > BigInt(ctimeNs);
   });
 }
 

@@ -277,7 +277,9 @@ test("a replica keeps its newer point if a restore cannot keep the disk that it 
   await replication.protect("web", { host: "beta", name: "beta", everyMs: 3_600_000 });
   await replication.catchUp(ID);
   expect(replication.look(ID).flatMap(({ problem }) => problem ?? [])).toEqual([]);
-  expect(await hosts.points.list(ID)).toContainEqual(expect.objectContaining({ name: newer!.name, isLaterState: true }));
+  expect(await hosts.points.list(ID)).toContainEqual(
+    expect.objectContaining({ name: newer!.name, isLaterState: true }),
+  );
 });
 
 test("an undo that was interrupted between two disks is finished", async () => {

@@ -24,6 +24,7 @@ it("a device is doubted after a reboot, but nobody is blamed unless its blocks d
 it.each([
   [{ 7: "100" }, false],
   [{ 7: "200" }, true],
+  [{ 7: "50" }, false],
   [{ 8: "100" }, true],
   [{}, false],
 ])("if libvirt's hook has noted %j, a file was changed before the start: %s", (ctimes, isChanged) => {
