@@ -153,6 +153,8 @@ describe("after an older image was copied over a stopped VM's disk,", () => {
     "after a crash of the %s, the point stays only if the disk was overwritten: %s",
     async (what, isPutBack) => {
       const { alpha, beta, id } = await replicated(1);
+      // A last point would open and close the disks, after which their identities show the write.
+      await alpha.service.replication.unprotect(id, "beta");
       await alpha.write(id, { block: 1, byte: 5 });
       if (what === "host") await alpha.kill();
       alpha.hypervisor.guests.clear();
@@ -160,6 +162,7 @@ describe("after an older image was copied over a stopped VM's disk,", () => {
       if (isPutBack) await putBack(alpha, id);
       await alpha.service.domains.start(id);
       await alpha.write(id, { block: 0, byte: 7 });
+      await alpha.protect(id, beta);
       await alpha.point(id);
       expect(Object.values(await statesOn(beta, id))).toEqual(isPutBack ? [7, 1] : [7]);
     },
