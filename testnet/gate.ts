@@ -29,6 +29,7 @@ export const GATE: Gate = {
     step("install", "bash testnet/labs/install/install-check.sh", { minutes: 2 }),
     labStep("mixed-libvirt", "", { minutes: 5 }),
     labStep("libvirt-13", "--debian 13 --off --restart", { minutes: 3 }),
+    labStep("day", "", { minutes: 2 }),
     labStep("tour", "", { minutes: 1 }),
     labStep("qemu", "", { minutes: 2 }),
     labStep("restarts", "qemu", { minutes: 1, needs: LINUX_GUEST }),

@@ -74,6 +74,12 @@ export const LABS = {
     needs: [],
     minutes: 2,
   },
+  day: {
+    shows: "one host operates four: it replicates all VMs, retires a host and recovers a dead one",
+    file: "labs/day/run.ts",
+    needs: [ROOT, DEBIAN],
+    minutes: 2,
+  },
   points: {
     shows: "200 recovery points are crash-consistent, and the last one boots after any fault",
     file: "labs/points/run.ts",

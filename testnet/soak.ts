@@ -84,6 +84,7 @@ const OTHER_LABS: Draw[] = [
   (dice) => labStep("partition", `--shape ${dice.pick(["halves", "three-way", "one-way"])}`, { minutes: 5 }),
   // The slack allows for other work on the machine.
   () => labStep("cluster", "--hosts 5 --slack 3 --rest 10 --changes 10", { minutes: 2 }),
+  (dice) => labStep("day", `--debian ${dice.pick(DEBIAN_RELEASES)}`, { minutes: 2 }),
   () => labStep("journey", "", { minutes: 2 }),
   (_, seed) =>
     labStep(
