@@ -311,20 +311,29 @@ describe.skipIf(LACK !== undefined)(`a real libvirt${LACK ? ` (this machine lack
     expect(await askStatus(libvirt, UUID)).not.toHaveProperty("isSilent");
   });
 
-  it("connects an arriving guest's disk before its memory comes, through a monitor that is root's alone", async () => {
-    await hypervisor.migrateIn(spec);
-    onTestFinished(() => hypervisor.destroy(ID));
-    const { pid } = qemuProcessOf(libvirt.socketFolder, UUID)!;
-    const xml = await libvirt.xml(UUID, { isMigratable: true });
-    expect(await hosts.virsh(HOST, "dumpxml", UUID)).toContain("sojourn-monitor");
-    expect(xml).not.toMatch(/xmlns:qemu|<qemu:/);
-    const log = readFileSync(hosts.path(HOST, `/var/log/libvirt/qemu/${NAME}.log`), "utf8");
-    const [, terminal] = [...log.matchAll(/redirected to (\S+) \(label sojourn-monitor/g)].at(-1)!;
-    expect(statSync(terminal!)).toMatchObject({ uid: 0, mode: constants.S_IFCHR | 0o600 });
-    const monitor = await connectSecondMonitor(pid, xml);
-    const [device] = await monitor.execute("query-block").finally(() => monitor.close());
-    expect(device!.inserted!.file).toContain(spec.vbds[0]!.exportName);
-  });
+  it.each([
+    ["a pipe", XML],
+    ["a tunnel", XML.replace("<vcpu>", "<genid/><vcpu>")],
+  ])(
+    "connects a disk before the memory comes through %s, with a monitor that is root's alone",
+    async (_way, machine) => {
+      await hypervisor.migrateIn({
+        ...spec,
+        config: JSON.stringify({ uuid: UUID, xml: machine, definition: XML }),
+      });
+      onTestFinished(() => hypervisor.destroy(ID));
+      const { pid } = qemuProcessOf(libvirt.socketFolder, UUID)!;
+      const xml = await libvirt.xml(UUID, { isMigratable: true });
+      expect(await hosts.virsh(HOST, "dumpxml", UUID)).toContain("sojourn-monitor");
+      expect(xml).not.toMatch(/xmlns:qemu|<qemu:/);
+      const log = readFileSync(hosts.path(HOST, `/var/log/libvirt/qemu/${NAME}.log`), "utf8");
+      const [, terminal] = [...log.matchAll(/redirected to (\S+) \(label sojourn-monitor/g)].at(-1)!;
+      expect(statSync(terminal!)).toMatchObject({ uid: 0, mode: constants.S_IFCHR | 0o600 });
+      const monitor = await connectSecondMonitor(pid, xml);
+      const [device] = await monitor.execute("query-block").finally(() => monitor.close());
+      expect(device!.inserted!.file).toContain(spec.vbds[0]!.exportName);
+    },
+  );
 
   it("passes the test of `setup` only with the hook, and keeps nothing of its VM", async () => {
     const host = { libvirt, root, dataDir: join(folder, "tested"), imageFolder: "/var/lib/libvirt/images" };
