@@ -7,7 +7,7 @@ import type { ControlClient } from "../contract/client.ts";
 import { NodeError } from "../errors/errors.ts";
 import { nodeErrorOf } from "../errors/told-errors.ts";
 
-export type NewReplica = NonNullable<Api["revoke"]["result"]["replicas"]>[number] & { from: string };
+export type NewReplica = NonNullable<Api["revoke"]["result"]["replicas"]>[number];
 
 /** How long the VM's host may take to hear of the revocation. */
 const HEARD_WITHIN_MS = 10_000;

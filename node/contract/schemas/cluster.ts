@@ -69,6 +69,7 @@ export const Revoked = z.strictObject({
         domain: z.string(),
         name: z.string(),
         hostName: z.string().describe("the VM's host"),
+        from: z.string().describe("the revoked host"),
         to: z.string().describe("the replica's new host").exactOptional(),
         obstacle: z.string().describe("why it has none").exactOptional(),
       }),

@@ -9,6 +9,7 @@ import { HOSTS, type Site, VMS } from "./site.ts";
 export type Job = { name: string; before: string; run(site: Site): Promise<void> };
 
 const [, ...JOINERS] = HOSTS;
+const BACKUP = "/var/tmp/git";
 
 /** These jobs need each host's own shell. */
 export const JOINING: readonly Job[] = [
@@ -95,6 +96,16 @@ export const JOBS: readonly Job[] = [
     async run(site) {
       await site.type("alpha", "set files --name share");
       await vm(site, "share");
+    },
+  },
+  {
+    name: "back up, roll back",
+    before: "3, over ssh",
+    async run(site) {
+      await site.type("alpha", `backup git --on beta --to ${BACKUP}`);
+      await site.type("alpha", `restore git --from ${BACKUP} --yes --force`);
+      await site.type("alpha", "start git");
+      assert.equal(await site.markOf("beta", "git"), "git");
     },
   },
   {
