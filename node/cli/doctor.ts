@@ -6,7 +6,7 @@ import { addCommand, printResult, withClient } from "./command.ts";
 import type { Finding } from "./doctor/finding.ts";
 import { printable } from "./output.ts";
 
-type DoctorOptions = { dataDir?: string; json?: boolean };
+type DoctorOptions = { dataDir?: string; json?: boolean; notify?: boolean };
 
 export function addDoctor(program: Command): void {
   addCommand(program, "doctor", {
@@ -17,15 +17,17 @@ export function addDoctor(program: Command): void {
       "--data-dir <folder>",
       "the host's data folder (default: that of the daemon that SOJOURN_ADDR names, or of the service)",
     )
+    .option("--notify", "only send a test message through the running daemon's notify hook")
     .option("--json", "print JSON")
     .addHelpText(
       "after",
       `
 Exit codes:
   0  a daemon can run here
-  1  it cannot: see the lines that say "missing" and "needed"`,
+  1  it cannot: see the lines that say "missing" and "needed". With --notify: the hook has failed`,
     )
-    .action(async ({ dataDir, ...options }: DoctorOptions) => {
+    .action(async ({ dataDir, notify, ...options }: DoctorOptions) => {
+      if (notify) return testNotify(dataDir, options);
       const { examineHost } = await import("./doctor/host.ts");
       const named = await namedDaemon();
       const folder = dataFolder(dataDir ?? named?.dataDir ?? defaultDataDir());
@@ -34,6 +36,24 @@ Exit codes:
       if (findings.some(({ state, isNeeded = false }) => state === "missing" && isNeeded))
         process.exitCode = 1;
     });
+}
+
+async function testNotify(dataDir: string | undefined, options: { json?: boolean }): Promise<void> {
+  const { loadSocketPath } = await import("./doctor/host.ts");
+  const daemon = dataDir === undefined ? {} : { address: await loadSocketPath(dataFolder(dataDir)) };
+  const { path, failure } = await withClient(daemon, (client) => client.call("notify-test", {}));
+  const finding: Finding =
+    failure === undefined
+      ? { what: "notify", state: "ok", found: `${path} has sent a test message` }
+      : {
+          what: "notify",
+          state: "missing",
+          found: `${path} has failed: ${failure}`,
+          costs: "this host tells nobody of problems",
+          remedy: "the manual's page Notifications has hooks for mail and for a webhook",
+        };
+  printResult(options, { findings: [finding] }, ({ findings }) => formatFindings(findings));
+  if (failure !== undefined) process.exitCode = 1;
 }
 
 /**

@@ -19,8 +19,8 @@ export const HOOKS = {
   "post-migrate": "at the source, once the VM needs nothing of it any more",
   failed: "at the source, when a migration ended before the handover: the VM runs on there",
 } as const;
-/** The hooks of `sojourn maintain`. `setup` does not list them, because that would outdate the README on every host. */
-const HOST_HOOKS = ["maintain", "reboot"] as const;
+/** The hooks that are about no migration. `setup` does not list them, because that would outdate the README on every host. */
+const HOST_HOOKS = ["maintain", "reboot", "notify"] as const;
 export type HookName = keyof typeof HOOKS | (typeof HOST_HOOKS)[number];
 
 const NAMES = [...Object.keys(HOOKS), ...HOST_HOOKS] as HookName[];
@@ -37,6 +37,7 @@ const MEANT: readonly (readonly [HookName, RegExp])[] = [
   ["post-migrate", /^(?:post|after)migrat/],
   ["failed", /^(?:migrat(?:e|ion))?fail/],
   ["maintain", /^maint(?:ain|enance)/],
+  ["notify", /^(?:notif|alert)/],
 ];
 
 /** Files that have been set aside on purpose, and the README that `sojourn setup` writes. */

@@ -6,13 +6,10 @@
  * nothing, except that a failing `pre-migrate` prevents the migration.
  */
 
-import { lstat } from "node:fs/promises";
 import { join } from "node:path";
 import { doubtOfHook, type HookName, strayFiles } from "../../config/hooks-folder.ts";
-import { type Child, startChild } from "../../system/child-process.ts";
+import { hookExists, runHook } from "../../system/hooks/run-hook.ts";
 import type { Log } from "../../system/log.ts";
-import { killQuietly } from "../../system/process-start.ts";
-import { whyEnded, whyNotBegun } from "./hook-files.ts";
 
 export type HookFacts = {
   /** The VM's id and name. */
@@ -33,13 +30,6 @@ export type HookOptions = { folder: string; timeoutMs: number };
 /** How a hook ended. `absent`: the operator has no such hook. */
 export type HookResult = { outcome: "absent" | "done" } | { outcome: "failed"; reason: string };
 
-/** At most this many characters of a hook's stdout and stderr together are kept; the rest is dropped. */
-const OUTPUT_CHARS_MAX = 4096;
-/**
- * After a hook has ended, wait at most this long for its output: a process that it has started may keep the pipes open.
- */
-const LAST_OUTPUT_MS = 200;
-
 export class Hooks {
   readonly #log: Log;
   readonly #options: HookOptions;
@@ -56,9 +46,9 @@ export class Hooks {
     const { folder } = this.#options;
     const path = join(folder, hook);
     await this.#warnOfStrays();
-    if (!(await exists(path))) return { outcome: "absent" };
+    if (!(await hookExists(path))) return { outcome: "absent" };
     const startedAt = performance.now();
-    const { reason, output } = await this.#execute(path, { hook, ...facts });
+    const { reason, output } = await runHook(path, { hook, ...facts }, this.#options);
     const durationMs = Math.round(performance.now() - startedAt);
     const fields = { hook, domain: facts.domain, migration: facts.migration, durationMs, output };
     if (reason === undefined) {
@@ -72,7 +62,7 @@ export class Hooks {
   /** Returns why the hook would fail before it has begun, with the remedy; undefined if it can run, or is absent. */
   async whyBroken(hook: HookName): Promise<string | undefined> {
     const { folder } = this.#options;
-    const [doubt] = (await exists(join(folder, hook))) ? await doubtOfHook(folder, hook) : [];
+    const [doubt] = (await hookExists(join(folder, hook))) ? await doubtOfHook(folder, hook) : [];
     return doubt && `${doubt.found}: ${doubt.remedy}`;
   }
 
@@ -89,76 +79,4 @@ export class Hooks {
       });
     }
   }
-
-  async #execute(
-    path: string,
-    facts: HookFacts & { hook: HookName },
-  ): Promise<{ reason?: string; output: string }> {
-    const { timeoutMs } = this.#options;
-    const { promise, resolve } = Promise.withResolvers<{ reason?: string; output: string }>();
-    let output = "";
-    let isLate = false;
-    let child: Child;
-    try {
-      child = await startChild(path, [], {
-        // Give the hook its own process group, so that a timeout also ends the processes that the hook has started.
-        detached: true,
-        cwd: "/",
-        env: { PATH: process.env.PATH ?? "", SOJOURN_HOOK: facts.hook },
-        stdio: ["pipe", "pipe", "pipe"],
-        // The systemd unit may set another mask for hooks.
-        umask: process.env.SOJOURN_HOOK_UMASK,
-      });
-    } catch (error) {
-      return { output, reason: await whyNotBegun(path, error) };
-    }
-    const timer = setTimeout(() => {
-      isLate = true;
-      killGroup(child.pid);
-    }, timeoutMs);
-    const settle = (reason: string | undefined): void => {
-      resolve({ output: output.trim(), ...(reason !== undefined && { reason }) });
-    };
-    for (const stream of [child.stdout!, child.stderr!]) {
-      stream.setEncoding("utf8").on("data", (text: string) => {
-        output = (output + text).slice(0, OUTPUT_CHARS_MAX);
-      });
-    }
-    child.once("exit", async (code, signal) => {
-      clearTimeout(timer);
-      await lastOutputOf(child);
-      if (isLate) settle(`it did not end within ${timeoutMs} ms`);
-      else if (code === null) settle(`it ended with ${signal}`);
-      else settle(code === 0 ? undefined : await whyEnded(path, code));
-    });
-    // Ignore the error: a hook need not read its stdin.
-    child.stdin!.on("error", () => {});
-    child.stdin!.end(`${JSON.stringify(facts)}\n`);
-    return promise;
-  }
-}
-
-/**
- * Waits for the output of a hook that has just ended. Pipes that stay open are still read afterwards, because closing
- * them would kill the next process that writes to them. They do not keep this process alive.
- */
-async function lastOutputOf(child: Child): Promise<void> {
-  const { promise, resolve } = Promise.withResolvers<void>();
-  const timer = setTimeout(resolve, LAST_OUTPUT_MS);
-  child.once("close", () => resolve());
-  await promise;
-  clearTimeout(timer);
-  for (const stream of [child.stdout!, child.stderr!]) if (!stream.destroyed) stream.unref();
-}
-
-/** Also true for a broken link and for a file that cannot be reached, because the operator meant to have this hook. */
-async function exists(path: string): Promise<boolean> {
-  return lstat(path).then(
-    () => true,
-    ({ code }: NodeJS.ErrnoException) => code !== "ENOENT" && code !== "ENOTDIR",
-  );
-}
-
-function killGroup(pid: number | undefined): void {
-  if (pid !== undefined) killQuietly(-pid);
 }

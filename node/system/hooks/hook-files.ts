@@ -3,7 +3,7 @@
 import { access, open, readlink, realpath, stat } from "node:fs/promises";
 import { basename, delimiter, join } from "node:path";
 import { toType } from "../../../protocol/command-text.ts";
-import { mountOf, mountsOf } from "../../system/mounts.ts";
+import { mountOf, mountsOf } from "../mounts.ts";
 
 /** Explains why the system could not start the hook at `path`, and names the command that helps. */
 export async function whyNotBegun(path: string, error: unknown): Promise<string> {
