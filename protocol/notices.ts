@@ -37,6 +37,8 @@ type Notice<Entry> = StoredNotice<Entry> & {
   absentSinceMs?: number | undefined;
   /** When the problem's untold details have lasted long enough. */
   dueAtMs?: number | undefined;
+  /** The problem is back after a gap, in which another host may have told its end. */
+  mayBeEnded?: boolean;
   /** When each told detail was last seen. */
   detailsSeenAtMs: Map<string, number>;
   /** The details that an operator has muted on another host. */
@@ -116,6 +118,7 @@ export class Notices<Entry> {
   claim(nowMs: number): boolean {
     let isAnyDue = false;
     for (const notice of this.#notices.values()) {
+      isAnyDue ||= notice.mayBeEnded === true;
       if (eventDue(notice, nowMs) === undefined) endTurn(notice);
       else if (nowMs >= Math.max(notice.askAtMs, this.#retryAtMs)) {
         notice.turn ??= "claimed";
@@ -134,9 +137,10 @@ export class Notices<Entry> {
     // A message that the hook refuses must not hold up the others.
     const notices = [...this.#notices.values()].sort((a, b) => a.failures - b.failures);
     return notices.flatMap((notice) => {
-      if (notice.turn === undefined) return [];
+      if (notice.turn === undefined && !notice.mayBeEnded) return [];
       const rows = words.get(notice.problem.key) ?? [];
       learn(notice, rows, nowMs);
+      if (notice.turn === undefined) return [];
       const event = eventDue(notice, nowMs);
       if (event === undefined) endTurn(notice);
       else if (event === "ended" && rows.some(({ isOpen }) => isOpen)) endTurn(notice, nowMs + OPEN_AGAIN_MS);
@@ -206,6 +210,7 @@ function see<Entry>(notice: Notice<Entry>, problem: Problem<Entry>, nowMs: numbe
   const { last, absentSinceMs } = notice;
   const isRecent = last?.event === "appeared" || (last !== undefined && nowMs - last.atMs < FLAPPING_MS);
   if (absentSinceMs !== undefined && isRecent) notice.returnedAtMs = nowMs;
+  if (!notice.isPresent && last?.event === "appeared") notice.mayBeEnded = true;
   Object.assign(notice, { problem, isPresent: true, seenAtMs: nowMs, absentSinceMs: undefined });
   forgetOldDetails(notice, nowMs);
   if (!hasNews(notice)) return settle(notice);
@@ -236,7 +241,9 @@ function learn(notice: Notice<unknown>, rows: readonly NoticeRow[], nowMs: numbe
   if (newest !== undefined) notice.last = { ...newest, details: [...new Set(sinceEnd.flatMap(({ details }) => details))] };
   notice.muted = rows.flatMap(({ muted = [] }) => muted);
   const isToldWhole = newest?.event === "ended" && !notice.isPresent && newest.atMs > notice.seenAtMs;
+  notice.mayBeEnded = false;
   if (isToldWhole || !hasNews(notice)) settle(notice);
+  else if (notice.isPresent) notice.dueAtMs ??= nowMs + notice.problem.delayMs;
 }
 
 function toldDetails({ last }: Notice<unknown>): readonly string[] {

@@ -1,7 +1,7 @@
 /** `sojourn doctor`: reports what this host can do and what it lacks. It changes nothing and needs no daemon. */
 
 import type { Command } from "commander";
-import { dataFolder, defaultDataDir } from "../config/socket-path.ts";
+import { dataFolder, defaultDataDir, findSocketPath } from "../config/socket-path.ts";
 import { addCommand, printResult, withClient } from "./command.ts";
 import type { Finding } from "./doctor/finding.ts";
 import { printable } from "./output.ts";
@@ -39,8 +39,8 @@ Exit codes:
 }
 
 async function testNotify(dataDir: string | undefined, options: { json?: boolean }): Promise<void> {
-  const { loadSocketPath } = await import("./doctor/host.ts");
-  const daemon = dataDir === undefined ? {} : { address: await loadSocketPath(dataFolder(dataDir)) };
+  const env = { SOJOURN_DATA: dataDir };
+  const daemon = dataDir === undefined ? {} : { address: findSocketPath({ env }) };
   const { path, failure } = await withClient(daemon, (client) => client.call("notify-test", {}));
   const finding: Finding =
     failure === undefined
