@@ -41,6 +41,14 @@ const ASK_TIMEOUT_MS = 15_000;
  */
 export const contact = signal<{ atMs: number; lostSinceMs?: number }>({ atMs: Date.now() });
 
+export function heardDaemon(): void {
+  contact.value = { atMs: Date.now() };
+}
+
+export function lostContact(): void {
+  contact.value = { lostSinceMs: Date.now(), ...contact.value };
+}
+
 /**
  * Sends a request to the daemon. Throws Refused if the daemon answers with an error, and TypeError if it does not
  * answer.
@@ -53,7 +61,8 @@ export async function ask<T>(
     timeoutMs = ASK_TIMEOUT_MS,
   }: { method?: string; body?: unknown; timeoutMs?: number } = {},
 ) {
-  const headers: Record<string, string> = { authorization: `Bearer ${session.value?.token ?? ""}` };
+  const token = session.value?.token ?? "";
+  const headers: Record<string, string> = { authorization: `Bearer ${token}` };
   if (body !== undefined) headers["content-type"] = "application/json";
   const request = { method, headers, signal: AbortSignal.timeout(timeoutMs) };
   let answer: Response;
@@ -63,12 +72,12 @@ export async function ask<T>(
       ...(body !== undefined && { body: JSON.stringify(body) }),
     });
   } catch (error) {
-    contact.value = { lostSinceMs: Date.now(), ...contact.value };
+    lostContact();
     throw error;
   }
-  contact.value = { atMs: Date.now() };
+  heardDaemon();
   if (answer.ok) return (answer.status === 204 ? undefined : await answer.json()) as T;
-  if (answer.status === 401) signedOut();
+  if (answer.status === 401) signedOut(token);
   const isProblem = answer.headers.get("content-type")?.includes("problem+json") === true;
   throw new Refused(isProblem ? await answer.json() : { status: answer.status, title: answer.statusText });
 }

@@ -15,7 +15,7 @@ import { mayCancel } from "./migrations.ts";
 import { refresh } from "./resources.ts";
 import { linkTo } from "./router.ts";
 import { session } from "./session.ts";
-import { Notes, Problem } from "./states.tsx";
+import { Notes, Problem, Remedy } from "./states.tsx";
 
 /** The daemon's answer to a command. The dialog shows its `notes`. `nextView`: the address of the view to go to. */
 export type Answer = { notes?: readonly string[]; nextView?: string };
@@ -32,6 +32,9 @@ type Question = {
 };
 
 const question = signal<Question | undefined>(undefined);
+
+/** The question whose command runs, or has failed. Its dialog stays, to show the result. */
+let answered: Question | undefined;
 
 export function show(asked: Question): void {
   question.value = asked;
@@ -68,6 +71,7 @@ export function Dialog() {
   }, [asked]);
   const run = async (): Promise<void> => {
     setBusy(true);
+    answered = asked;
     try {
       const { notes = [], nextView } = (await asked?.run?.()) ?? {};
       if (notes.length > 0) showNotes(notes);
@@ -95,7 +99,8 @@ export function Dialog() {
       onClose={forgetQuestion}
     >
       {asked && (
-        <>
+        // The browser checks the form's fields before it submits them.
+        <form onSubmit={(event) => { event.preventDefault(); void run(); }}>
           <h2 id="question">{asked.title}</h2>
           {asked.text}
           {asked.command && <code class="command">{asked.command}</code>}
@@ -105,12 +110,12 @@ export function Dialog() {
               {asked.no}
             </button>
             {asked.run && (
-              <button type="button" class="button primary" disabled={isBusy} onClick={() => void run()}>
+              <button type="submit" class="button primary" disabled={isBusy}>
                 {asked.yes}
               </button>
             )}
           </div>
-        </>
+        </form>
       )}
     </dialog>
   );
@@ -134,22 +139,45 @@ type AskingProps = {
   asks(): Question;
 };
 
-/** A button that opens a dialog. If the visitor may not change anything, the button is disabled and says why. */
+/**
+ * A button that opens a dialog. If the command cannot be given, the button looks disabled, and its dialog says why. The
+ * dialog closes when the button goes or changes its meaning.
+ */
 export function AskingButton({ label, isSmall = false, id, about, refusal, asks }: AskingProps) {
   const reason = obstacle() ?? refusal;
+  const opened = useRef<Question>(undefined);
+  useEffect(
+    () => () => {
+      if (question.peek() === opened.current && opened.current !== answered) forgetQuestion();
+    },
+    [label, about],
+  );
+  const open = (): void => {
+    opened.current = reason === undefined ? asks() : whyNot(label, reason);
+    show(opened.current);
+  };
   return (
     <button
       type="button"
       class={isSmall ? "button small" : "button"}
-      disabled={reason !== undefined}
+      aria-disabled={reason !== undefined}
       title={reason?.replaceAll("`", "")}
       aria-label={about === undefined ? undefined : `${label} ${about}`}
       {...(id !== undefined && { id })}
-      onClick={() => show(asks())}
+      onClick={open}
     >
       {label}
     </button>
   );
+}
+
+function whyNot(label: string, reason: string): Question {
+  const text = (
+    <p>
+      <Remedy text={reason} />
+    </p>
+  );
+  return { title: `“${label}” is not possible now`, text, no: "Close" };
 }
 
 export type Moved = { id: string; name: string; hostName: string; generation: number };
@@ -176,7 +204,7 @@ export function MoveButton({ domain, to, costs, notes = [], refusal }: MoveProps
     text: (
       <>
         <p>
-          {costs} {guest} {hostName} keeps its replica.
+          {costs} {guest} {hostName} keeps its old copy.
         </p>
         <Notes notes={notes} />
       </>
@@ -242,7 +270,7 @@ export function CopyHintButton({ name, isShown }: { name: string; isShown: boole
 }
 
 /** A button that ends the notices about a VM's last failover and its last failed migration. */
-export function AcknowledgeButton({ name }: { name: string }) {
+export function AcknowledgeButton({ name, refusal }: { name: string; refusal: string | undefined }) {
   const asks = (): Question => ({
     title: `End the notice about ${name}?`,
     text: <p>The VM stays where it is. The history keeps the event.</p>,
@@ -251,7 +279,7 @@ export function AcknowledgeButton({ name }: { name: string }) {
     no: "Not now",
     run: () => ask<Answer>(`/domains/${part(name)}/acknowledge`, { method: "POST", body: {} }),
   });
-  return <AskingButton label="Acknowledge" about={`the notice about ${name}`} isSmall asks={asks} />;
+  return <AskingButton label="Acknowledge" about={`the notice about ${name}`} isSmall {...{ refusal, asks }} />;
 }
 
 type PowerProps = { domain: Moved; isOn: boolean; refusal?: string | undefined };

@@ -84,7 +84,7 @@ export function Domain({ name }: { name: string }) {
       <Checks domain={domain} />
       <div class="columns">
         <Stays rows={stays} />
-        <Facts domain={domain} />
+        <Facts domain={domain} isHere={isHere} />
       </div>
     </>
   );
@@ -124,8 +124,12 @@ function Stays({ rows }: { rows: readonly HistoryRow[] }) {
   );
 }
 
-function Facts({ domain }: { domain: DomainDetail }) {
-  const { id, name: domainName, memoryBytes, hypervisor, vbds, vbdFiles, replicas, isCopyPutAway } = domain;
+function Facts({ domain, isHere }: { domain: DomainDetail; isHere: boolean }) {
+  const { id, name: domainName, memoryBytes, hypervisor, vbds, replicas, isCopyPutAway } = domain;
+  // On another host, these are the files of its own copy.
+  const vbdFiles = isHere ? domain.vbdFiles : undefined;
+  const copies = replicas.map((copy) => `${nounOf(copy)} on ${copy.hostName}`).join(", ");
+  const hasReplica = replicas.some(({ kind }) => kind !== "left-over") || (domain.protection?.length ?? 0) > 0;
   return (
     <div>
       <h2>What it is</h2>
@@ -149,12 +153,13 @@ function Facts({ domain }: { domain: DomainDetail }) {
         ))}
         <dt>Replicas</dt>
         <dd>
-          {replicas.length > 0 ? (
-            replicas.map((copy) => `${nounOf(copy)} on ${copy.hostName}`).join(", ")
+          {hasReplica ? (
+ copies || "none is complete yet"
           ) : (
             <>
               {isCopyPutAway ? "none, as is meant" : <span class="warn">none on a second host</span>}{" "}
-              <CopyHintButton name={domainName} isShown={isCopyPutAway !== true} />
+              <CopyHintButton name={domainName} isShown={isCopyPutAway !== true} />{" "}
+<span class="quiet">{copies}</span>
             </>
           )}
         </dd>

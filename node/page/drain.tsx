@@ -2,15 +2,14 @@
 
 import { type Signal, signal } from "@preact/signals";
 import { commandLine } from "../../protocol/command-text.ts";
-import type { Drain, MemberRow } from "../contract/api.ts";
+import type { Drain, HostDetail, MemberRow } from "../contract/api.ts";
 import { ask, type List, part } from "./client.ts";
 import { type Answer, AskingButton } from "./commands.tsx";
+import { drainTitle, isCurrent } from "./drain-words.ts";
 import { useRefusal } from "./far.tsx";
 import { now, useResource } from "./resources.ts";
 import { linkTo } from "./router.ts";
-import { count, when } from "./words.ts";
-
-const DAY_MS = 24 * 60 * 60_000;
+import { count } from "./words.ts";
 
 /**
  * Where the VMs go. `nearest`: each to the host that already has most of its data. `host`: all to the host with this
@@ -30,7 +29,7 @@ export function DrainButton({ hostName, isSelf, others, domains }: DrainButtonPr
       about={hostName}
       refusal={refusals.find((refusal) => refusal !== undefined)}
       asks={() => {
-        const way = signal<Way>(firstWay(others, isSelf));
+        const way = signal<Way>(firstWay(domains === 0 ? [] : others, isSelf));
         return {
           title: `Empty ${hostName}?`,
           text: <WayQuestion {...{ way, others, domains }} {...(!isSelf && { hostName })} />,
@@ -66,6 +65,14 @@ function WayQuestion({ way, others, domains, hostName }: WayQuestionProps) {
     host: value.to === "host" ? ["--to", value.name] : [],
   };
   const words = ["drain", ...(hostName === undefined ? [] : [hostName]), ...options[value.to]];
+  if (domains === 0) {
+    return (
+      <>
+        <p>No VM runs there. The host goes into maintenance, and is chosen for no VM.</p>
+        <code class="command">{commandLine`sojourn ${words}`}</code>
+      </>
+    );
+  }
   return (
     <>
       <p>
@@ -78,7 +85,7 @@ function WayQuestion({ way, others, domains, hostName }: WayQuestionProps) {
                 : { to: chosen === "nearest" ? "nearest" : "nowhere" };
             }}
           >
-            {others.length > 0 && (
+            {others.length > 0 && hostName === undefined && (
               <option value="nearest">each move to the host that lacks least of it</option>
             )}
             {others.map((name) => (
@@ -108,11 +115,11 @@ function WayQuestion({ way, others, domains, hostName }: WayQuestionProps) {
 }
 
 /** Says that a host is in maintenance, and offers to end that, unless a rolling maintenance will. */
-export function InMaintenance({ host: { hostName, maintenance } }: { host: MemberRow }) {
+export function InMaintenance({ host: { hostName, maintenance }, running }: { host: MemberRow; running: number }) {
   if (maintenance === undefined) return null;
   return (
     <p>
-      It is in maintenance, and is chosen for no VM.{" "}
+      It is in maintenance, and is chosen for no VM. {running === 0 ? "No VM runs on it." : <b class="warn">It still runs {count(running, "VM")}.</b>}{" "}
       {maintenance.run === undefined && (
         <AskingButton
           label="End maintenance"
@@ -134,21 +141,15 @@ export function InMaintenance({ host: { hostName, maintenance } }: { host: Membe
   );
 }
 
-/** Shows the last time that this host was emptied, if that began within the last day. */
-export function LastDrain({ hostName }: { hostName: string }) {
+/** Shows the last drain of a host that was begun on this page's host, unless its result no longer holds. */
+export function LastDrain({ host }: { host: HostDetail }) {
   const drains = useResource<List<Drain>>("/drains").value?.items;
-  const drain = drains?.find((each) => each.hostName === hostName);
-  if (drain === undefined || now.value - Date.parse(drain.startedAt) > DAY_MS) return null;
-  const { state, startedAt, domains } = drain;
-  const left = domains.filter(({ outcome }) => outcome === "waiting").length;
-  const title = {
-    running: `${hostName} is being emptied: ${left} of ${count(domains.length, "VM")} left`,
-    completed: `Drained ${when(startedAt, now.value)}`,
-    cancelled: `A drain was cancelled ${when(startedAt, now.value)}`,
-  };
+  const drain = drains?.find((each) => each.hostName === host.hostName);
+  if (drain === undefined || !isCurrent(drain, host)) return null;
+  const { state, domains } = drain;
   return (
     <>
-      <h2>{title[state]}</h2>
+      <h2>{drainTitle(drain, now.value)}</h2>
       {state === "running" && <CancelDrain drain={drain} />}
       {drain.problem && <p class="warn">{drain.problem}</p>}
       <table class="stack">

@@ -3,8 +3,8 @@
  * one.
  */
 
-import { commandLine } from "../../protocol/command-text.ts";
-import type { DomainDetail, HostCommand, MemberRow, TakenCommands } from "../contract/api.ts";
+import { commandLine, toType } from "../../protocol/command-text.ts";
+import type { DomainDetail, HostCommand, MemberRow, Status, TakenCommands } from "../contract/api.ts";
 import { type List, part, type Refused } from "./client.ts";
 import { isMovable, MoveButton, PowerButton } from "./commands.tsx";
 import { useResource } from "./resources.ts";
@@ -16,11 +16,16 @@ const ASK_AGAIN_MS = 10_000;
  * Returns the reason why another host does not accept the command from this one. Returns undefined if it accepts the
  * command, or if the VM is on this host.
  */
-export function useRefusal(hostName: string | undefined, command: HostCommand): string | undefined {
+export function useRefusal(hostName: string | undefined, command: HostCommand | "admin"): string | undefined {
   const path = hostName === undefined ? undefined : `/hosts/${part(hostName)}/commands`;
   const taken = useResource<TakenCommands>(path, ASK_AGAIN_MS).value;
+  const self = useResource<Status>("/status").value?.hostName ?? "HOST";
   if (hostName === undefined) return undefined;
   if (taken === undefined) return `Asking ${hostName} whether it allows this …`;
+  if (command === "admin") {
+    if (taken.isAdmin) return undefined;
+    return `Use the page of ${hostName}, or allow this there: ${toType`sojourn allow ${self} --admin`}`;
+  }
   if (taken.commands.includes(command)) return undefined;
   return [taken.reason, taken.remedy].filter((text) => text !== undefined).join(": ");
 }

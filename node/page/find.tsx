@@ -1,6 +1,7 @@
 /** The field at the top of the page in which the user types the name of a VM or a host. */
 
 import { computed, signal } from "@preact/signals";
+import { linkTo, place } from "./router.ts";
 
 const wanted = signal("");
 
@@ -16,6 +17,16 @@ export function found(name: string): boolean {
   return name.toLowerCase().includes(word.value);
 }
 
+export function NothingFound({ what }: { what: string }) {
+  return <p class="quiet">No {what} matches “{wanted.value.trim()}”.</p>;
+}
+
+/** The other views have no list to search, so typing leaves them for the overview. */
+function hasList(): boolean {
+  const { view, name } = place.value;
+  return name === undefined && view !== "maintenance";
+}
+
 export function Find() {
   return (
     <label class="find">
@@ -27,6 +38,7 @@ export function Find() {
         value={wanted}
         onInput={({ currentTarget }) => {
           wanted.value = currentTarget.value;
+          if (!hasList()) location.hash = linkTo("");
           clearTimeout(typing);
           typing = setTimeout(() => (sought.value = wanted.value.trim()), PAUSE_MS);
         }}

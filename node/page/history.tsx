@@ -1,10 +1,11 @@
 /** Shows what has happened, with the newest events first and a heading for each day. */
 
 import { useState } from "preact/hooks";
-import type { Happening } from "../contract/schemas/records.ts";
+import type { Happening, Migration } from "../contract/schemas/records.ts";
 import type { List } from "./client.ts";
 import { drainsAsOne, type Line, outcomes } from "./event-lines.ts";
 import { found, sought } from "./find.tsx";
+import { MIGRATIONS } from "./migrations.ts";
 import { now, useResource } from "./resources.ts";
 import { linkTo } from "./router.ts";
 import { Waiting } from "./states.tsx";
@@ -15,6 +16,7 @@ const LATELY_MAX = 8;
 const SHOWN_MAX = 300;
 
 function Events({ lines }: { lines: readonly Line[] }) {
+  const migrations = new Set(useResource<List<Migration>>(MIGRATIONS).value?.items.map(({ id }) => id));
   return (
     <table class="stack">
       <tbody>
@@ -26,7 +28,7 @@ function Events({ lines }: { lines: readonly Line[] }) {
             </td>
             <td class={line.isWrong ? "warn" : ""}>{line.says}</td>
             <td class="num">
-              <Subject line={line} />
+              <Subject line={line} migrations={migrations} />
             </td>
           </tr>
         ))}
@@ -35,8 +37,9 @@ function Events({ lines }: { lines: readonly Line[] }) {
   );
 }
 
-function Subject({ line: { domain, migration, host } }: { line: Line }) {
-  if (migration !== undefined) return <a href={linkTo("migrations", migration)}>{domain ?? "figures"}</a>;
+/** `migrations`: the ids of those that this host can show. It forgets those of other hosts when it restarts. */
+function Subject({ line: { domain, migration, host }, migrations }: { line: Line; migrations: ReadonlySet<string> }) {
+  if (migration !== undefined && migrations.has(migration)) return <a href={linkTo("migrations", migration)}>{domain ?? "figures"}</a>;
   if (domain !== undefined) return <a href={linkTo("domains", domain)}>{domain}</a>;
   return host === undefined ? null : <a href={linkTo("hosts", host)}>{host}</a>;
 }

@@ -35,14 +35,14 @@ export function Host({ name }: { name: string }) {
           <p class="lede">
             <Mark name={silent ? "warn" : "runs"} />
             {silent
-              ? `It is ${wordOf(host)}. What stands here is old.`
-              : `Has ${count(ifItDied.length, "VM")}, and keeps ${copies.length === 1 ? "1 replica" : `${copies.length || "no"} replicas`}. ${host.self ? "It answers you." : `Heard ${ago(ageSeconds)}.`}`}
+              ? `It is ${wordOf(host)}. What you see is old.`
+              : `Has ${count(ifItDied.length, "VM")}, and keeps copies of ${count(copies.length, "other VM")}. ${host.self ? "It answers you." : `Heard ${ago(ageSeconds)}.`}`}
           </p>
         </div>
-        {!silent && running > 0 && <Drain host={host} domains={running} />}
+        {!silent && (running > 0 || host.maintenance === undefined) && <Drain host={host} domains={running} />}
       </div>
-      {!silent && <InMaintenance host={host} />}
-      <LastDrain hostName={hostName} />
+      {!silent && <InMaintenance host={host} running={running} />}
+      <LastDrain host={host} />
       <h2>{silent ? `If ${hostName} is lost` : `If ${hostName} died now`}</h2>
       {ifItDied.length === 0 ? (
         <p class="quiet">No VM would stop.</p>
@@ -69,7 +69,7 @@ function Drain({ host: { hostName, self }, domains }: { host: HostDetail; domain
 function Copies({ copies }: Pick<HostDetail, "copies">) {
   return (
     <div>
-      <h2>Replicas that it keeps</h2>
+      <h2>Copies that it keeps</h2>
       {copies.length === 0 ? (
         <p class="quiet">None.</p>
       ) : (
@@ -175,6 +175,12 @@ function Facts({ host, isSilent: silent }: { host: HostDetail; isSilent: boolean
             <dd>{size(host.freeBytes)}</dd>
           </>
         )}
+        {host.freeMemoryBytes !== undefined && (
+          <>
+            <dt>Free memory</dt>
+            <dd>{size(host.freeMemoryBytes)}</dd>
+          </>
+        )}
         {last?.report && (
           <>
             <dt>Last move there</dt>
@@ -203,7 +209,7 @@ function Losses({ rows, hostName, isSilent: silent }: LossesProps) {
         <thead>
           <tr>
             <th scope="col">VM</th>
-            <th scope="col">Newest replica elsewhere</th>
+            <th scope="col">Newest copy on a host that is up</th>
             <th scope="col">Written since, and lost</th>
             <th scope="col">To run it there</th>
           </tr>
@@ -223,7 +229,7 @@ function Losses({ rows, hostName, isSilent: silent }: LossesProps) {
                     </td>
                     <td class="warn">all of it</td>
                     <td class="quiet">
-                      {silent ? "nothing can be done from here" : "a move leaves a replica behind"}
+                      {silent ? "nothing can be done from here" : "replicate it on its page"}
                     </td>
                   </>
                 ) : (

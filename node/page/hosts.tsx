@@ -2,7 +2,7 @@
 
 import type { HostHears, MemberRow, Status } from "../contract/api.ts";
 import type { List } from "./client.ts";
-import { found } from "./find.tsx";
+import { found, NothingFound } from "./find.tsx";
 import { Hears, oneWay } from "./hears.tsx";
 import { Mark } from "./marks.tsx";
 import { Networks } from "./networks.tsx";
@@ -74,6 +74,9 @@ export function Hosts() {
             <th scope="col" class="num">
               Free disk
             </th>
+            <th scope="col" class="num">
+              Free memory
+            </th>
           </tr>
         </thead>
         <tbody>
@@ -97,13 +100,17 @@ export function Hosts() {
               <td class="num" data-before="VMs: ">
                 {host.domains}
               </td>
-              <td class="num" data-before="free: ">
+              <td class="num" data-before="free disk: ">
                 {host.freeBytes === undefined ? "" : size(host.freeBytes)}
+              </td>
+              <td class="num" data-before="free memory: ">
+                {host.freeMemoryBytes === undefined ? "not known" : size(host.freeMemoryBytes)}
               </td>
             </tr>
           ))}
         </tbody>
       </table>
+      {fitting.length === 0 && <NothingFound what="host" />}
       {shown.length < fitting.length && (
         <p class="quiet after">{fitting.length - shown.length} more. Find names them.</p>
       )}

@@ -17,7 +17,7 @@ import { Migration } from "./migration.tsx";
 import { Overview } from "./overview.tsx";
 import { useResource } from "./resources.ts";
 import { linkTo, place } from "./router.ts";
-import { session, signIn } from "./session.ts";
+import { codeInAddress, session, signIn } from "./session.ts";
 import { Banner, SignedOut } from "./states.tsx";
 import { followEvents } from "./stream.ts";
 import { clock } from "./words.ts";
@@ -40,7 +40,8 @@ function Page() {
   const main = useRef<HTMLElement>(null);
   useEffect(() => {
     scrollTo(0, 0);
-    main.current?.focus({ preventScroll: true });
+    const isTyping = document.activeElement?.id === "find";
+    if (!isTyping) main.current?.focus({ preventScroll: true });
   }, [view, name]);
   useEffect(() => {
     const heading = main.current?.querySelector("h1")?.textContent;
@@ -115,6 +116,13 @@ showLegibly();
 listenToKeys();
 followEvents();
 render(<Page />, document.getElementById("page")!);
-signIn().catch(() => {
-  session.value = null;
+enter();
+addEventListener("hashchange", () => {
+  if (codeInAddress() !== undefined) enter();
 });
+
+function enter(): void {
+  signIn().catch(() => {
+    session.value = null;
+  });
+}

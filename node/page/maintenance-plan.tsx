@@ -7,7 +7,7 @@ import { ask, Refused } from "./client.ts";
 import { type Answer, AskingButton, obstacle } from "./commands.tsx";
 import { Mark } from "./marks.tsx";
 import { session } from "./session.ts";
-import { Problem, Remedy } from "./states.tsx";
+import { Problem, Remedy, withCode } from "./states.tsx";
 import { asSentence, count, size, span } from "./words.ts";
 
 type Request = { hosts?: string[]; without?: string[]; resume?: true; acceptOutage?: true };
@@ -135,7 +135,7 @@ function Objections({ objections }: { objections: readonly Objection[] }) {
         <li key={says}>
           <Mark name={verdict === "refuse" || verdict === "outage" ? "warn" : "note"} label={verdict} />
           <div>
-            <b>{says}</b> {remedy && <Remedy text={asSentence(remedy)} />}
+            <b>{withCode(says)}</b> {remedy && <Remedy text={asSentence(remedy)} />}
           </div>
         </li>
       ))}
@@ -150,6 +150,7 @@ function PlannedTurns({ turns }: { turns: readonly PlannedTurn[] }) {
         <tr>
           <th scope="col">Host</th>
           <th scope="col">Service</th>
+          <th scope="col">Moves</th>
           {["VMs", "To send", "To read again", "Longest pause"].map((title) => (
             <th scope="col" class="num" key={title}>
               {title}
@@ -166,6 +167,9 @@ function PlannedTurns({ turns }: { turns: readonly PlannedTurn[] }) {
             <tr key={host}>
               <td>{hostName}</td>
               <td>{action}</td>
+              <td>
+                <Trips trips={trips} />
+              </td>
               <td class="num" data-before="VMs: ">
                 {trips.length}
               </td>
@@ -183,6 +187,18 @@ function PlannedTurns({ turns }: { turns: readonly PlannedTurn[] }) {
         })}
       </tbody>
     </table>
+  );
+}
+
+function Trips({ trips }: Pick<PlannedTurn, "trips">) {
+  return (
+    <>
+      {[...Map.groupBy(trips, ({ toName }) => toName)].map(([toName, there]) => (
+        <div key={toName}>
+          {there.map(({ name }) => name).join(", ")} to {toName}
+        </div>
+      ))}
+    </>
   );
 }
 

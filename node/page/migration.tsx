@@ -29,7 +29,7 @@ export function Migration({ id }: { id: string }) {
   const migration = known.value;
   const progress = migration?.progress;
   useEffect(() => {
-    if (progress === undefined || migration?.state !== "running") return;
+    if (progress === undefined || migration?.state !== "running" || migration.unheardSince) return;
     const { rateBytesPerSecond: sent, dirtyRateBytesPerSecond: written } = progress;
     live.current.push({ atMs: Date.now(), sent, written });
   }, [progress]);
@@ -68,7 +68,7 @@ export function Migration({ id }: { id: string }) {
         <CancelButton migration={migration} />
       </div>
       <Phases migration={migration} />
-      {state === "running" && progress && <Figures progress={progress} toName={toName} />}
+      {state === "running" && progress && !migration.unheardSince && <Figures progress={progress} toName={toName} />}
       {samples.length > 1 && <Chart samples={samples} />}
       <div class="columns">
         <Passes passes={report?.passes ?? progress?.passes ?? []} />
@@ -140,8 +140,7 @@ function Figures({ progress, toName }: { progress: NonNullable<Row["progress"]>;
       </div>
       {dirtyRateBytesPerSecond > rateBytesPerSecond && rateBytesPerSecond > 0 && (
         <p class="after">
-          The guest writes faster than the link takes it. The rest follows after the handover;{" "}
-          <code>--slow-writes</code> makes it less.
+          The guest writes faster than the link takes it. The rest follows after the handover.
         </p>
       )}
     </>

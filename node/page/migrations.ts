@@ -1,7 +1,7 @@
 /** Turns the numbers of a migration into texts and values for people who wait for its end. */
 
 import type { Migration, Progress } from "../contract/api.ts";
-import { size, span } from "./words.ts";
+import { clock, size, span } from "./words.ts";
 
 /** The address of the list of the newest migrations. Events from the daemon keep this list up to date. */
 export const MIGRATIONS = "/migrations?limit=100";
@@ -39,7 +39,9 @@ export function shareOf(migration: string, { sentBytes, totalBytes, phase }: Pro
   return shown;
 }
 
-export function leftOf(progress: Progress): string {
+export function leftOf({ progress, unheardSince, fromName }: Migration): string {
+  if (unheardSince !== undefined) return `${fromName} does not answer`;
+  if (progress === undefined) return "begins";
   const { phase, place, remainingBlocks, connected } = progress;
   const leftSeconds = progress.leftSeconds ?? progress.etaSeconds;
   if (phase === "waiting") return place === undefined ? "waits for its turn" : `waits, number ${place}`;
@@ -54,24 +56,32 @@ export function leftOf(progress: Progress): string {
 }
 
 /** Returns a sentence that says where the VM is now, and whether the migration can still be cancelled. */
-export function standing({ state, name, fromName, toName, progress, problem, domainIs }: Migration): string {
-  if (state === "completed") return `${name} runs on ${toName}. ${fromName} keeps a replica.`;
-  if (state === "cancelled") return `Cancelled. ${name} is on ${fromName}, and what was sent is kept.`;
+export function standing(migration: Migration): string {
+  const { state, name, fromName, toName, progress, problem, domainIs, report, unheardSince } = migration;
+  // The VM may have moved on since, so a migration that has ended is told in the past tense.
+  if (state === "completed") {
+    const guest = report?.wasOff ? ", and stayed off" : "";
+    return `${name} arrived on ${toName}${guest}. ${fromName} kept its old copy.`;
+  }
+  if (state === "cancelled") return `Cancelled. ${name} stayed on ${fromName}, and what was sent was kept.`;
   if (state === "undecided")
     return `It is not known on which of the two hosts ${name} is. It stays frozen until that is settled.`;
   if (state === "failed") {
     const place = domainIs === "at-destination" ? toName : fromName;
-    return `${name} is on ${place}. ${problem?.message ?? ""}`;
+    return `${name} was left on ${place}. ${problem?.message ?? ""}`;
   }
+  if (unheardSince !== undefined)
+    return `${fromName} has not answered since ${clock(unheardSince, { seconds: true })}, so it is not known how far this is.`;
   if (progress === undefined) return `${name} is on ${fromName}.`;
-  if (progress.phase === "waiting") return `It waits for its turn, and runs on ${fromName} meanwhile.`;
+  if (progress.phase === "waiting") return `It waits for its turn, and stays on ${fromName} meanwhile.`;
   if (!progress.connected) return "It waits for the link. Nothing that arrived is sent again.";
   if (progress.phase === "restarting")
     return `It writes too much memory. It is shut down, and will boot on ${toName}.`;
   // A hypervisor makes its last passes after the freeze was asked for, while the guest still runs.
   const phase = progress.memoryPass === undefined ? phaseOf(progress) : 1;
   if (phase < 2)
-    return `It runs on ${fromName} meanwhile. Up to the handover it can be cancelled without harm.`;
-  if (phase === 2) return "It is frozen, and is being handed over.";
-  return `It runs on ${toName}, and fetches the last ${size(progress.remainingBlocks * 4096)}. Keep both hosts up.`;
+    return `It stays on ${fromName} meanwhile. Up to the handover it can be cancelled without harm.`;
+  if (phase === 2) return "It is being handed over.";
+  if (progress.remainingBlocks === 0) return `It is on ${toName}, which has all of its disks.`;
+  return `It is on ${toName}, and fetches the last ${size(progress.remainingBlocks * 4096)}. Keep both hosts up.`;
 }

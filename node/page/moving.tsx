@@ -40,8 +40,8 @@ export function Moving({ moves }: { moves: Moves }) {
             </div>
             <div>{progress && <Bar share={shareOf(id, progress)} label={`${name} on its way`} />}</div>
             <div>
-              {progress ? leftOf(progress) : "begins"}
-              {progress?.forecast && mayCancel(progress) && (
+              {leftOf(migration)}
+              {progress?.forecast && !migration.unheardSince && mayCancel(progress) && (
                 <span class="quiet">, downtime about {span(progress.forecast.downtime.likelyMs / 1000)}</span>
               )}
             </div>

@@ -6,9 +6,11 @@
 import { useState } from "preact/hooks";
 import type { Status } from "../contract/api.ts";
 import { AcknowledgeButton, CopyHintButton } from "./commands.tsx";
+import { useRefusal } from "./far.tsx";
 import { Mark } from "./marks.tsx";
+import { useResource } from "./resources.ts";
 import { linkTo } from "./router.ts";
-import { Remedy } from "./states.tsx";
+import { Remedy, withCode } from "./states.tsx";
 import { asSentence } from "./words.ts";
 
 type Want = Status["wants"][number];
@@ -27,7 +29,7 @@ export function Problems({ wants }: { wants: readonly Want[] }) {
           <li key={`${want.code} ${want.domain} ${want.host}`}>
             <Mark name={want.isUrgent ? "warn" : "note"} label={want.isUrgent ? "urgent" : "to note"} />
             <div>
-              <b>{want.says}.</b> {want.remedy && <Remedy text={asSentence(want.remedy)} />}
+              <b>{withCode(want.says)}.</b> {want.remedy && <Remedy text={asSentence(want.remedy)} />}
               {want.code === "COPY_MISSING" && want.domains && want.domains.length > 1 && (
                 <Alone names={want.domains} />
               )}
@@ -56,9 +58,8 @@ function Act({ want: { code, domain, host } }: { want: Want }) {
   return (
     <div class="act">
       {domain !== undefined && code === "COPY_MISSING" && <CopyHintButton name={domain} isShown />}
-      {domain !== undefined && (code === "DOMAIN_RESTARTED" || code === "MIGRATION_FAILED") && (
-        <AcknowledgeButton name={domain} />
-      )}
+      {domain !== undefined && code === "DOMAIN_RESTARTED" && <AcknowledgeButton name={domain} refusal={undefined} />}
+      {domain !== undefined && code === "MIGRATION_FAILED" && <AcknowledgeFailure name={domain} host={host} />}
       {domain === undefined ? (
         <a href={linkTo("hosts", host)}>Look at {host}</a>
       ) : (
@@ -66,6 +67,12 @@ function Act({ want: { code, domain, host } }: { want: Want }) {
       )}
     </div>
   );
+}
+
+/** Only the VM's host keeps the notice of a failed migration. */
+function AcknowledgeFailure({ name, host }: { name: string; host: string | undefined }) {
+  const self = useResource<Status>("/status").value?.hostName;
+  return <AcknowledgeButton name={name} refusal={useRefusal(host === self ? undefined : host, "admin")} />;
 }
 
 /** Lists the VMs without a copy on a second host. For each one, the user can say that this is intended. */

@@ -8,6 +8,7 @@ import type { DomainDetail, MemberRow, Protection, TriedCopy } from "../contract
 import { bandwidthText } from "../system/bandwidth-text.ts";
 import { ask, type List, part } from "./client.ts";
 import { type Answer, AskingButton } from "./commands.tsx";
+import { useRefusal } from "./far.tsx";
 import { now, useResource } from "./resources.ts";
 import { Remedy } from "./states.tsx";
 import { ago, asSentence, clock, count, size, span, when } from "./words.ts";
@@ -29,7 +30,7 @@ export function Replication({ domain, isHere }: { domain: DomainDetail; isHere: 
   const trials = useResource<List<TriedCopy>>(`/domains/${part(id)}/trials`, ASK_AGAIN_MS).value?.items ?? [];
   const held = listed.value?.items ?? [];
   const rows = [...protection, ...held.filter(({ host }) => protection.every((copy) => copy.host !== host))];
-  const refusal = isHere ? undefined : `Only the page of ${hostName} can change this.`;
+  const refusal = useRefusal(isHere ? undefined : hostName, "admin");
   return (
     <>
       <h2>Replication</h2>
@@ -90,13 +91,14 @@ function scheduleText({ everySeconds, keep = 1, quiesce, bandwidth }: Protection
 
 function Points({ copy, kept }: { copy: Protection; kept: NonNullable<Protection["kept"]> }) {
   const { point, isLast, behindBytes, late } = copy;
+  const none = kept.length === 0 ? "no point yet" : "no point since the VM has moved";
   const behind =
     isLast || behindBytes === 0 ? ", lacks nothing" : behindBytes ? `, ${size(behindBytes)} behind` : "";
   return (
     <>
-      {point === undefined ? "no point yet" : `point ${point.name}, taken ${ago(ageOf(point.at))}${behind}`}
+      {point === undefined ? none : `point ${point.name}, taken ${ago(ageOf(point.at))}${behind}`}
       {late !== undefined && <span class="warn">; late, because {late}</span>}
-      {kept.length > 1 && (
+      {kept.length > (point === undefined ? 0 : 1) && (
         <details>
           <summary>{count(kept.length, "point")} kept</summary>
           <ul class="plain">
@@ -264,6 +266,7 @@ function ScheduleForm({ name, hosts, held, present, typed }: FormProps) {
           <input
             type="number"
             min={1}
+            required
             key={host}
             defaultValue={`${keep}`}
             onInput={({ currentTarget }) => set({ keep: Number(currentTarget.value) })}
@@ -327,7 +330,7 @@ function EndButton({ domain, refusal, host }: Props & { host: string }) {
   );
 }
 
-function FailoverButton({ domain: { id, name, restart }, refusal }: Props) {
+function FailoverButton({ domain: { id, name, restart, protection = [] }, refusal }: Props) {
   const change = (request: { method: string; body?: object }): Promise<Answer> =>
     ask(`/domains/${part(id)}/failover`, request);
   const asks = () =>
@@ -338,6 +341,7 @@ function FailoverButton({ domain: { id, name, restart }, refusal }: Props) {
             <p>
               It then boots from its last recovery point on another host, after about 30 s. That takes three
               hosts. If its host is cut off from both others for 12 s, {name} is suspended.
+{protection.length === 0 && ` This also begins to replicate ${name}, which copies its disks to another host.`}
             </p>
           ),
           command: commandLine`sojourn protect ${name} --failover`,

@@ -24,14 +24,16 @@ type Resource = {
 const resources = new Map<string, Resource>();
 const EVERY_MS = 4_000;
 const STREAMING_EVERY_MS = 30_000;
-/** The event stream does not report changes of this answer. */
-const UNSTREAMED = "/maintenance";
+/** These answers are expensive, so events do not make them outdated. Their views say how often they are read. */
+const UNSTREAMED = /\/(?:plan|map|rates)(?:\?|$)/;
 const KEPT_MAX = 50;
 /**
  * Before an answer is read again, wait this many times as long as the last one took. In a large cluster something
  * changes all the time, and reading would never stop.
  */
 const REST_PER_ANSWER = 10;
+/** An answer that takes less than this is read again at once. */
+const QUICK_MS = 500;
 
 /**
  * Returns the daemon's answer for an address. The component is drawn again whenever the answer changes. If `path` is
@@ -79,14 +81,9 @@ export function refresh(): void {
   for (const [path, resource] of resources) if (resource.viewers > 0) void read(path, resource);
 }
 
-/**
- * Marks all answers as outdated whose address begins with one of these texts. Those on the screen are read again
- * soon.
- */
-export function grewOld(beginnings: Iterable<string>): void {
-  for (const beginning of beginnings) {
-    for (const [path, resource] of resources) resource.isOld ||= path.startsWith(beginning);
-  }
+/** Marks all answers as outdated. Those on the screen are read again soon. */
+export function grewOld(): void {
+  for (const [path, resource] of resources) resource.isOld ||= !UNSTREAMED.test(path);
   readWhatIsDue();
 }
 
@@ -120,6 +117,7 @@ async function read(path: string, resource: Resource): Promise<void> {
   } finally {
     resource.isAsking = false;
     resource.tookMs = performance.now() - beganAtMs;
+    if (resource.isOld) setTimeout(readWhatIsDue);
   }
 }
 
@@ -132,12 +130,13 @@ export const now = signal(Date.now());
 export const isStreaming = signal(false);
 
 function readWhatIsDue(): void {
+  if (document.hidden) return;
   const isLost = contact.value.lostSinceMs !== undefined;
   for (const [path, resource] of resources) {
     const { known, viewers, everyMs, isOld, isAsking, tookMs } = resource;
-    const isStreamed = isStreaming.value && path !== UNSTREAMED;
+    const isStreamed = isStreaming.value && !UNSTREAMED.test(path);
     const unaskedMs = isLost ? EVERY_MS : isStreamed ? Math.max(everyMs, STREAMING_EVERY_MS) : everyMs;
-    const waitMs = isOld && !isLost ? tookMs * REST_PER_ANSWER : unaskedMs;
+    const waitMs = isOld && !isLost ? Math.max(0, tookMs - QUICK_MS) * REST_PER_ANSWER : unaskedMs;
     if (viewers > 0 && !isAsking && Date.now() - (known.value.atMs ?? 0) >= waitMs) void read(path, resource);
   }
 }

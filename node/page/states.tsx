@@ -8,16 +8,16 @@ import { contact, type Refused } from "./client.ts";
 import { Mark } from "./marks.tsx";
 import { type Known, now, refresh, useResource } from "./resources.ts";
 import { refusal, session } from "./session.ts";
-import { clock, span } from "./words.ts";
+import { clock, inPageWords, span } from "./words.ts";
 
 const SILENCE_MS = 300;
 
 /** Shows a text in which commands are between backticks, and formats these as code. */
 export function Remedy({ text }: { text: string }) {
-  return <span class="quiet">{withCode(text)}</span>;
+  return <span class="quiet">{withCode(inPageWords(text))}</span>;
 }
 
-function withCode(text: string) {
+export function withCode(text: string) {
   return text.split("`").map((part, index) => (index % 2 === 1 ? <code key={part}>{part}</code> : part));
 }
 
@@ -48,7 +48,7 @@ export function Problem({ error: { problem } }: { error: Refused }) {
   return (
     <div role="alert">
       <p>
-        <b>{detail ?? title}</b>
+        <b>{withCode(inPageWords(detail ?? title))}</b>
       </p>
       <p>
         {remedy && <Remedy text={`${remedy}. `} />}
@@ -70,7 +70,7 @@ export function Banner() {
     return (
       <p class="banner" role="alert">
         {host} has not answered since {clock(atMs, { seconds: true })}, {span((now.value - atMs) / 1000)} ago.
-        What stands here is as old. It is asked again every few seconds.{" "}
+        What you see is that old. It is asked again every few seconds.{" "}
         <button type="button" class="link" onClick={refresh}>
           Try now
         </button>

@@ -6,31 +6,26 @@
 
 import { effect } from "@preact/signals";
 import type { DomainRow, MemberRow, Migration } from "../contract/api.ts";
-import { type List, part } from "./client.ts";
+import { heardDaemon, type List, lostContact, part } from "./client.ts";
 import { MIGRATIONS } from "./migrations.ts";
 import { edit, grewOld, isStreaming, put } from "./resources.ts";
-import { session } from "./session.ts";
+import { session, signedOut } from "./session.ts";
 
 const HIDDEN_MS = 60_000;
-const AGAIN_MS = 5_000;
+const AGAIN_MS = 2_000;
+/** The daemon sends something every two seconds. After this time without it, the page says that its answers are old. */
+const SILENT_MS = 6_000;
+/** After this time, the connection counts as broken, and the page opens another. */
+const BROKEN_MS = 20_000;
 /**
  * Wait this long after a change before reading answers again, so that several changes at once cause only one request.
  */
-const GATHER_MS = 500;
-
-/**
- * For each kind of event, the answers that the event makes outdated. Each text is the beginning of the addresses of
- * such answers.
- */
-const MAKES_OLD: Readonly<Record<string, readonly string[]>> = {
-  host: ["/hosts"],
-  domain: ["/domains", "/hosts/"],
-  happened: ["/events", "/drains"],
-  reset: [""],
-};
+const GATHER_MS = 100;
+/** The events after which the page reads its answers again. The others bring all that has changed. */
+const MAKES_OLD = new Set(["changed", "reset"]);
 
 let open: AbortController | undefined;
-const old = new Set<string>();
+let gathering: ReturnType<typeof setTimeout> | undefined;
 
 export function followEvents(): void {
   let hiding: ReturnType<typeof setTimeout> | undefined;
@@ -40,8 +35,9 @@ export function followEvents(): void {
     else if (open === undefined) void follow();
   });
   effect(() => {
-    if (session.value && open === undefined) void follow();
-    if (!session.value) open?.abort();
+    // Each session has a stream of its own.
+    open?.abort();
+    if (session.value) void follow();
   });
 }
 
@@ -50,14 +46,24 @@ async function follow(): Promise<void> {
   if (token === undefined) return;
   const ours = new AbortController();
   open = ours;
+  const broken = new AbortController();
+  let timers: ReturnType<typeof setTimeout>[] = [];
+  const expectMore = (): void => {
+    timers.forEach(clearTimeout);
+    timers = [setTimeout(lostContact, SILENT_MS), setTimeout(() => broken.abort(), BROKEN_MS)];
+  };
+  expectMore();
   try {
     const headers = { authorization: `Bearer ${token}` };
-    const answer = await fetch("/api/v1/events/stream", { headers, signal: ours.signal });
+    const answer = await fetch("/api/v1/events/stream", { headers, signal: AbortSignal.any([ours.signal, broken.signal]) });
+    if (answer.status === 401) signedOut(token);
     if (!answer.ok || answer.body === null) return;
     isStreaming.value = true;
     const reader = answer.body.pipeThrough(new TextDecoderStream()).getReader();
     let rest = "";
     for (let read = await reader.read(); !read.done; read = await reader.read()) {
+      expectMore();
+      heardDaemon();
       const events = (rest + read.value).split("\n\n");
       rest = events.pop()!;
       for (const event of events) take(event);
@@ -66,9 +72,15 @@ async function follow(): Promise<void> {
     // The daemon has gone, or the tab is hidden. Until the stream is open again, the page reads its answers
     // regularly.
   } finally {
-    isStreaming.value = false;
-    open = undefined;
-    if (!ours.signal.aborted) setTimeout(() => open ?? follow(), AGAIN_MS);
+    timers.forEach(clearTimeout);
+    if (open === ours) {
+      isStreaming.value = false;
+      open = undefined;
+    }
+    if (!ours.signal.aborted) {
+      grewOld();
+      setTimeout(() => open ?? follow(), AGAIN_MS);
+    }
   }
 }
 
@@ -77,15 +89,11 @@ function take(event: string): void {
   const [kind, data] = [fields.get("event"), fields.get("data")];
   if (kind === undefined || data === undefined) return;
   putAnswer(kind, JSON.parse(data));
-  const makesOld = MAKES_OLD[kind] ?? [];
-  if (makesOld.length === 0) return;
-  if (old.size === 0) {
-    setTimeout(() => {
-      grewOld(old);
-      old.clear();
-    }, GATHER_MS);
-  }
-  for (const beginning of makesOld) old.add(beginning);
+  if (!MAKES_OLD.has(kind)) return;
+  gathering ??= setTimeout(() => {
+    gathering = undefined;
+    grewOld();
+  }, GATHER_MS);
 }
 
 /** Stores the data of an event as an answer. It has the same form as the answer to a GET request for its subject. */

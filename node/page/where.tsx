@@ -4,9 +4,9 @@
  */
 
 import type { DomainRow, MemberRow, Migration, ReplicaSummary } from "../contract/api.ts";
-import { formerNames, isFormer } from "../contract/former-hosts.ts";
+import { unusableNames, isFormer } from "../contract/former-hosts.ts";
 import type { List } from "./client.ts";
-import { found } from "./find.tsx";
+import { found, NothingFound } from "./find.tsx";
 import { Bar, Mark } from "./marks.tsx";
 import { leftOf, shareOf } from "./migrations.ts";
 import type { Moves } from "./moving.tsx";
@@ -27,20 +27,23 @@ export function Where({ domains, hosts, moves }: WhereProps) {
     domains.some((row) => row.host === host || row.replicas.some((copy) => copy.hostName === hostName)) ||
     hosts.length <= COLUMNS_MAX;
   const columns = hosts.filter((host) => !isFormer(host) && isUsed(host));
-  const former = formerNames(hosts);
+  const unusable = unusableNames(hosts);
   const rows = shown.slice(0, ROWS_MAX);
+  if (rows.length === 0) return <NothingFound what="VM" />;
   const more = shown.length - rows.length;
   return (
     <>
       {columns.length > COLUMNS_MAX ? (
         <AsText rows={rows} moves={moves} />
       ) : (
-        <AsTable rows={rows} {...{ columns, domains, former, moves }} />
+        <AsTable rows={rows} {...{ columns, domains, unusable, moves }} />
       )}
       {more > 0 && <p class="quiet after">{more} more. Find names them.</p>}
       <p class="quiet short">
         <Mark name="runs" />
-        runs there. A figure: a replica that is so far behind.
+        runs there. <Mark name="off" />
+is off. <Mark name="copy" />
+has a copy. A figure: a copy that is so far behind.
       </p>
     </>
   );
@@ -50,12 +53,12 @@ type TableProps = {
   rows: readonly DomainRow[];
   columns: readonly MemberRow[];
   domains: readonly DomainRow[];
-  /** The names of revoked and departed hosts, unless a member has the same name. */
-  former: ReadonlySet<string>;
+  /** The names of the hosts whose copies would save no VM now. */
+  unusable: ReadonlySet<string>;
   moves: Moves;
 };
 
-function AsTable({ rows, columns, domains, former, moves }: TableProps) {
+function AsTable({ rows, columns, domains, unusable, moves }: TableProps) {
   return (
     <table class="where">
       <thead>
@@ -90,7 +93,7 @@ function AsTable({ rows, columns, domains, former, moves }: TableProps) {
             <td key={host}>
               <Death
                 domains={domains.filter((row) => row.host === host)}
-                lostHosts={new Set([hostName, ...former])}
+                lostHosts={new Set([hostName, ...unusable])}
               />
             </td>
           ))}
@@ -153,7 +156,7 @@ function Cell({ row, host, move }: { row: DomainRow; host: MemberRow; move: Migr
       <span class="here">
         <Mark name="move" label="on its way here" />
         <a class="long" href={linkTo("migrations", id)}>
-          {progress ? leftOf(progress) : "begins"}
+          {leftOf(move)}
         </a>
         {progress && <Bar share={shareOf(id, progress)} label={`${row.name} on its way`} />}
       </span>
@@ -163,9 +166,10 @@ function Cell({ row, host, move }: { row: DomainRow; host: MemberRow; move: Migr
   return copy === undefined ? null : <Copy copy={copy} />;
 }
 
-/** What a copy is called: a replica is kept up to date, and a left-over is not. */
+/** Names a copy. A replica is kept up to date, and the old copy that a move leaves is not. */
 export function nounOf({ kind }: ReplicaSummary): string {
-  return kind === "replica" ? "replica" : kind === "left-over" ? "left-over replica" : "older replica";
+  if (kind === "replica") return "replica";
+  return kind === "left-over" ? "old copy" : "copy";
 }
 
 function Copy({ copy }: { copy: ReplicaSummary }) {
@@ -220,12 +224,16 @@ export function State({ row, silentSeconds, isLong }: StateProps) {
 /** The states of VMs that do not run, and so cannot stop. */
 const OFF: ReadonlySet<string> = new Set(["shutoff", "crashed", "gone"]);
 
+function failsOver(restart: DomainRow["restart"], lostHosts: ReadonlySet<string>): boolean {
+  return restart?.takesOver !== undefined && !lostHosts.has(restart.takesOver);
+}
+
 function hasCopyBeside(
   { replicas, protection = [], restart }: DomainRow,
   lostHosts: ReadonlySet<string>,
 ): boolean {
   const copies = [...replicas, ...protection.filter(({ point }) => point !== undefined)];
-  return restart?.takesOver !== undefined || copies.some(({ hostName }) => !lostHosts.has(hostName));
+  return failsOver(restart, lostHosts) || copies.some(({ hostName }) => !lostHosts.has(hostName));
 }
 
 /** `lostHosts`: the names of the hosts whose copies do not count. */
@@ -235,7 +243,7 @@ type DeathProps = { domains: readonly DomainRow[]; lostHosts: ReadonlySet<string
 function Death({ domains, lostHosts }: DeathProps) {
   const lost = domains.filter((row) => !hasCopyBeside(row, lostHosts));
   const running = domains.filter(({ state, lastState }) => !OFF.has(lastState ?? state));
-  const restarted = running.filter(({ restart }) => restart?.takesOver !== undefined).length;
+  const restarted = running.filter(({ restart }) => failsOver(restart, lostHosts)).length;
   const stopped = running.length - restarted;
   const restarts = restarted > 0 ? `${restarted} fail${restarted === 1 ? "s" : ""} over` : undefined;
   if (stopped + lost.length === 0) return <span class="quiet">{restarts ?? "nothing stops"}</span>;

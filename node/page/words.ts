@@ -62,3 +62,19 @@ export function asSentence(text: string): string {
   const begun = `${text.charAt(0).toUpperCase()}${text.slice(1)}`;
   return /[.!?]$/.test(begun) ? begun : `${begun}.`;
 }
+
+/** The command line's options for which the page has a control, and what the page says in their place. */
+const CONTROLS: readonly (readonly [RegExp, string])[] = [
+  [/add --accept-outage/gi, "tick “Accept outages”"],
+  [/add --without ([^\s,;]+?)(?=[,;.]?(?:\s|$))/gi, "type $1 into “Leave out”"],
+  [/`sojourn maintain --resume --without ([^\s`]+)`/g, "resume the run with $1 in “Leave out”"],
+  [/(?<=^|excluded by )--without/g, "“Leave out”"],
+  [/`sojourn status --acknowledge [^\s`]+`(?= ends)/g, "“Acknowledge”"],
+  [/, `sojourn status --mute [^\s`]+`/g, ", press “Mute”"],
+];
+
+/** Rewords a text that the daemon has written for the command line. */
+export function inPageWords(text: string): string {
+  const worded = CONTROLS.reduce((done, [option, control]) => done.replace(option, control), text);
+  return /^[A-Z]/.test(text) ? worded.charAt(0).toUpperCase() + worded.slice(1) : worded;
+}

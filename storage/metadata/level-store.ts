@@ -64,6 +64,8 @@ export class LevelStore implements KeyValueStore {
   #damage: MetadataError | undefined;
   #isClosed = false;
   writes = 0;
+  /** Called after each write that has succeeded. */
+  onWritten: (() => void) | undefined;
   readonly written = new WrittenKeys();
 
   private constructor(folder: string, database: Database, reserve: Reserve) {
@@ -131,6 +133,7 @@ export class LevelStore implements KeyValueStore {
     this.#waiting.push({ operations, sync, resolve, reject });
     this.#writing ??= this.#writeAll();
     await promise.finally(ended);
+    this.onWritten?.();
   }
 
   exclusive<T>(work: () => Promise<T>): Promise<T> {

@@ -54,7 +54,7 @@ describe.skipIf(LACKING !== undefined)(`the page of a cluster${LACKING ? ` (lack
 
     await begin();
     await page.getByRole("heading", { name: "web moved from ams to ber" }).waitFor({ timeout: 120_000 });
-    await page.getByText("web runs on ber. ams keeps a replica.").waitFor();
+    await page.getByText("web arrived on ber. ams kept its old copy.").waitFor();
     await page.getByRole("row", { name: /with the memory/ }).waitFor();
     await page.getByRole("heading", { name: "Forecast and outcome" }).waitFor();
     await expectUnharmed(ber!, "web");

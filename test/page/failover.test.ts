@@ -108,7 +108,7 @@ describe.skipIf(LACKING !== undefined)(
       expect(await barriersOf(tab)).toEqual([]);
 
       await page.getByRole("link", { name: "Overview" }).last().click();
-      await page.getByRole("row", { name: /^web runs.* replica.* left-over replica/ }).waitFor();
+      await page.getByRole("row", { name: /^web runs.* replica.* old copy/ }).waitFor();
       expect(tab.complaints).toEqual([]);
       await page.close();
     });

@@ -33,8 +33,9 @@ export function accessHandlers({ visitors, httpUrl, httpTaken }: ApiDeps): Pick<
       return { name };
     },
     "session-list": () => visitors.sessions(),
-    "session-end": ({ session }) => {
+    "session-end": async ({ session }) => {
       const ended = visitors.endSessions(session);
+      await visitors.idle();
       if (ended > 0 || session === "all") return { ended };
       const reason = `no browser is signed in with the session ${session}: \`sojourn token sessions\` lists them`;
       throw new NodeError("USAGE", { reason });

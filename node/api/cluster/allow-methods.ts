@@ -56,10 +56,12 @@ export function allowHandlers(deps: ApiDeps): Pick<ApiHandlers, Methods> {
 async function takenCommands(deps: ApiDeps, query: string): Promise<TakenCommands> {
   const { self, hostName, commands: sender } = deps;
   const { host } = hostCalled(deps, query);
-  if (host === self) return { host: self, hostName, commands: HOST_COMMANDS };
+  if (host === self) return { host: self, hostName, commands: HOST_COMMANDS, isAdmin: true };
   const there = { host, hostName: hostNameOf(deps, host) };
   try {
-    const commands = await sender.taken(host);
+    const rights = await sender.taken(host);
+    const commands = HOST_COMMANDS.filter((command) => rights.includes(command));
+    if (rights.includes("admin")) return { ...there, commands, isAdmin: true };
     if (commands.length === HOST_COMMANDS.length) return { ...there, commands };
     const lacking = HOST_COMMANDS.filter((command) => !commands.includes(command));
     const { message, remedy = "" } = new NodeError("COMMANDS_NOT_TAKEN", {

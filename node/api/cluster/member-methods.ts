@@ -28,8 +28,10 @@ export function memberHandlers(deps: ApiDeps, inventories: Inventories): Pick<Ap
     members: async () => listedMembers(deps, await memberRows(deps)),
     "host-map": hostMaps(deps),
     watch: async (_, call) => {
-      const stop = far.watch();
-      return watch(deps, call).finally(stop);
+      const stops = [far.watch(), deps.changes.onChange((host) => host && void far.changed(host))];
+      return watch(deps, call).finally(() => {
+        for (const stop of stops) stop();
+      });
     },
     leave: async () => {
       await refuseLeaving(deps);

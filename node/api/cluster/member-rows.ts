@@ -33,6 +33,11 @@ export async function memberRows(deps: ApiDeps): Promise<MemberRow[]> {
   return [own, ...peers.views().map((peer) => rowOf(deps, peer, views.get(peer.host)))];
 }
 
+/** A dead host's own count would include the VMs that other hosts have taken over since. */
+function domainsLeftOn({ placements }: ApiDeps, host: string): number {
+  return placements.views().filter(({ claim }) => claim.host === host && claim.state !== "gone").length;
+}
+
 function rowOf(deps: ApiDeps, peer: PeerView, view: MemberView | undefined): MemberRow {
   const { hostName, membership } = deps;
   const { host, hostName: name, addresses } = peer;
@@ -56,7 +61,7 @@ function rowOf(deps: ApiDeps, peer: PeerView, view: MemberView | undefined): Mem
   return {
     ...common,
     state: view.status,
-    domains: view.domainCount,
+    domains: view.status === "dead" ? domainsLeftOn(deps, host) + unlisted : view.domainCount,
     ...(unlisted > 0 && { unlisted }),
     freeBytes: view.freeBytes,
     ...(view.rttMs === undefined ? {} : { roundTripMs: view.rttMs }),

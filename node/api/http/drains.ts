@@ -19,10 +19,12 @@ import { type Asked, PathPart, type Route, route } from "./route.ts";
 type Begun = { drain: Drain; work: HostDrain };
 
 const KEPT_MAX = 100;
+/** How often a drain is examined for progress. */
+const LOOK_EVERY_MS = 500;
 /** Most migrations that are requested at a time. The daemon puts them into a queue, so more would not help. */
 const MOVES_AT_ONCE = 16;
 
-type DrainDeps = { hostName: string; apiPath: string; now(): number };
+type DrainDeps = { hostName: string; apiPath: string; now(): number; noteChange(): void };
 
 const DrainRequest = z.strictObject({
   host: PathPart.describe("the host to empty; by default the one that is asked").exactOptional(),
@@ -40,7 +42,7 @@ const DrainRequest = z.strictObject({
   ...busyOptions.shape,
 });
 
-export function drainRoutes({ hostName, apiPath, now }: DrainDeps): Route[] {
+export function drainRoutes({ hostName, apiPath, now, noteChange }: DrainDeps): Route[] {
   const drains = new Map<string, Begun>();
   const find = (id = ""): Begun => {
     const found = drains.get(id);
@@ -59,7 +61,7 @@ export function drainRoutes({ hostName, apiPath, now }: DrainDeps): Route[] {
         const { drain, work } = await drainFor(body, { call, now });
         drains.set(drain.id, { drain, work });
         for (const old of drains.keys()) if (drains.size > KEPT_MAX) drains.delete(old);
-        void carryOut({ drain, work });
+        void carryOut({ drain, work }, noteChange);
         return { status: 202, body: drain, headers: { location: `${apiPath}/drains/${drain.id}` } };
       },
     }),
@@ -93,6 +95,7 @@ export function drainRoutes({ hostName, apiPath, now }: DrainDeps): Route[] {
         const { drain, work } = find(path.drain);
         if (drain.state === "running") drain.state = "cancelled";
         await work.cancel();
+        noteChange();
         return { status: 200, body: drain };
       },
     }),
@@ -177,9 +180,16 @@ function detached(call: Asked["call"]): Call {
     });
 }
 
-async function carryOut({ drain, work }: Begun): Promise<void> {
+async function carryOut({ drain, work }: Begun, noteChange: () => void): Promise<void> {
+  let shown = "";
+  const timer = setInterval(() => {
+    if (JSON.stringify(drain) !== shown) noteChange();
+    shown = JSON.stringify(drain);
+  }, LOOK_EVERY_MS).unref();
   await work.run().catch((error: unknown) => {
     drain.problem = `VMs that arrived during the drain may still run: ${messageOf(error)}`;
   });
   if (drain.state === "running") drain.state = "completed";
+  clearInterval(timer);
+  noteChange();
 }

@@ -6,18 +6,21 @@
 
 import { randomBytes } from "node:crypto";
 import type { WatchEvent } from "../../contract/api.ts";
+import { Allowance } from "../../control/peers/allowance.ts";
 import { escapedJson } from "../../system/escaped-json.ts";
 import type { EventLog } from "../events/event-log.ts";
 import type { MigrationBook } from "../migrations/migration-book.ts";
 import type { HttpMeter } from "./meter.ts";
 import { HttpError } from "./problem.ts";
-import { hostDetail, seenDomain } from "./resources.ts";
+import { hostDetail, seenDomain, withFreeMemory } from "./resources.ts";
 import { type Asked, type Route, route } from "./route.ts";
 import type { Visitors } from "./visitors.ts";
 
 export type FeedDeps = {
   eventLog: Pick<EventLog, "onEvent" | "nameOf">;
   migrations: Pick<MigrationBook, "onChange">;
+  /** Calls `listener` at each change on any host, until `signal` is aborted. */
+  followChanges(listener: () => void, signal: AbortSignal): void;
   visitors: Pick<Visitors, "follow" | "endOld">;
   meter: HttpMeter;
   stopping: AbortSignal;
@@ -25,7 +28,7 @@ export type FeedDeps = {
   call: Asked["call"];
 };
 
-type Kind = "status" | "host" | "domain" | "migration" | "happened" | "reset";
+type Kind = "status" | "host" | "domain" | "migration" | "happened" | "changed" | "reset";
 type Told = { number: number; text: string };
 
 const STREAMS_MAX = 32;
@@ -43,7 +46,10 @@ const STATUS_EVERY_MS = 10_000;
  * scan takes 0.1 s.
  */
 const REST_PER_LOOK = 20;
-const COMMENT_EVERY_MS = 15_000;
+/** A client that misses these comments knows that the daemon hangs. */
+const COMMENT_EVERY_MS = 2_000;
+/** Clients read their resources again after `changed`, and other hosts limit the requests that follow from that. */
+const CHANGED = { burst: 20, perSecond: 0.5 };
 /** How long new events are still collected after the last client has gone, in case it comes back. */
 const LINGER_MS = 60_000;
 /**
@@ -72,6 +78,9 @@ export class Feed {
   #status = { text: "", lookedAtMs: 0 };
   #restsUntilMs = 0;
   #isLooking = false;
+  #hasChanged = false;
+  #isStatusOld = false;
+  readonly #changedEvents = new Allowance(CHANGED);
 
   constructor(deps: FeedDeps) {
     this.#deps = deps;
@@ -84,7 +93,7 @@ export class Feed {
       path: "/events/stream",
       role: "view",
       answers: { 200: undefined },
-      summary: "Changes as server-sent events: status, host, VM, migration, happened, reset",
+      summary: "Changes as server-sent events: status, host, VM, migration, happened, changed, reset",
       run: async ({ header, token }) => ({
         status: 200,
         text: this.#open(token, header("last-event-id")),
@@ -138,6 +147,7 @@ export class Feed {
     const moves = new Map<string, string>();
     const onEvent = (event: WatchEvent): void => {
       if (event.kind === "member") {
+        this.#hasChanged = true;
         this.#changed.hosts.add(event.host);
         return;
       }
@@ -147,15 +157,21 @@ export class Feed {
         if (moves.get(event.domain) === event.state) return;
         moves.set(event.domain, event.state);
       }
+      this.#hasChanged = true;
       this.#changed.domains.add(event.domain);
     };
     call("watch", {}, { onEvent, until: watching.signal }).catch(() => undefined);
+    this.#deps.followChanges(() => {
+      this.#hasChanged = true;
+    }, watching.signal);
     const timers = [
       setInterval(() => void this.#step().catch(() => this.#tell("reset", {})), STEP_MS),
       setInterval(() => this.#comment(), COMMENT_EVERY_MS),
     ];
     const forget = [
-      eventLog.onEvent((event) => this.#tell("happened", event)),
+      eventLog.onEvent((event) => {
+ this.#hasChanged = true;
+ this.#tell("happened", event); }),
       migrations.onChange(({ changedAtMs: _, ...migration }) => {
         const name = eventLog.nameOf(migration.domain) ?? migration.domain;
         this.#changed.migrations.set(migration.id, { ...migration, name });
@@ -185,8 +201,13 @@ export class Feed {
     const { domains, hosts, migrations } = this.#changed;
     for (const migration of migrations.values()) this.#tell("migration", migration);
     migrations.clear();
+    if (this.#hasChanged && this.#changedEvents.take("")) {
+      this.#hasChanged = false;
+      this.#isStatusOld = true;
+      this.#tell("changed", {});
+    }
     const now = performance.now();
-    const isDue = now - this.#status.lookedAtMs > STATUS_EVERY_MS;
+    const isDue = this.#isStatusOld || now - this.#status.lookedAtMs > STATUS_EVERY_MS;
     if (this.#isLooking || now < this.#restsUntilMs || (!isDue && domains.size + hosts.size === 0)) return;
     this.#isLooking = true;
     try {
@@ -200,6 +221,7 @@ export class Feed {
 
   async #look(domains: readonly string[], hosts: readonly string[]): Promise<void> {
     const { call } = this.#deps;
+    this.#isStatusOld = false;
     this.#changed.domains.clear();
     this.#changed.hosts.clear();
     if (domains.length > DOMAINS_AT_ONCE) this.#tell("reset", {});
@@ -211,7 +233,7 @@ export class Feed {
     }
     if (hosts.length > 0) {
       const rows = await call("list", {});
-      const members = await call("members", {});
+      const members = await withFreeMemory(call);
       for (const member of members) {
         if (hosts.includes(member.host)) this.#tell("host", hostDetail(member, rows, members));
       }

@@ -14,21 +14,22 @@ import { unlistedCount } from "../../contract/unlisted.ts";
 import { AnswerCache } from "../answer-cache.ts";
 import { ListQuery, listOf, partOf } from "./lists.ts";
 import { HttpError } from "./problem.ts";
-import { hostDetail, seenDomain } from "./resources.ts";
+import { hostDetail, seenDomain, withFreeMemory } from "./resources.ts";
 import { PathPart, QueryCount, type Reply, type Route, route } from "./route.ts";
 
 const view = { verb: "get", role: "view" } as const;
 const KEPT_MS = 10_000;
+/** Shorter than the time between two `changed` events, so that the page sees a new permission at once. */
+const COMMANDS_KEPT_MS = 250;
 
 /** Makes the answer of a route that returns a list: adds the answering host's name and the time. */
 type List = (part: object) => Reply;
 
 export function readingRoutes({ hostName, now }: { hostName: string; now(): number }): Route[] {
   const list: List = (part) => ok({ ...part, answeredBy: hostName, at: new Date(now()).toISOString() });
-  const kept = (): AnswerCache => new AnswerCache(KEPT_MS, now);
   return [
-    ...hostRoutes(list, kept()),
-    ...domainRoutes(list, kept()),
+    ...hostRoutes(list, new AnswerCache(COMMANDS_KEPT_MS, now)),
+    ...domainRoutes(list, new AnswerCache(KEPT_MS, now)),
     ...recordRoutes(list),
     ...methodRoutes(list),
   ];
@@ -67,7 +68,7 @@ function hostRoutes(list: List, kept: AnswerCache): Route[] {
       answers: { 200: listOf(MemberRow) },
       summary: "The members of the cluster, as this host sees them",
       run: async ({ call, query }) => {
-        const rows = await call("members", {});
+        const rows = await withFreeMemory(call);
         return list(partOf(rows, (row) => `${row.hostName} ${row.host}`, query));
       },
     }),
@@ -94,7 +95,7 @@ function hostRoutes(list: List, kept: AnswerCache): Route[] {
       answers: { 200: HostDetail },
       summary: "One host, and what would be lost with it",
       run: async ({ call, path: { host = "" } }) => {
-        const members = await call("members", {});
+        const members = await withFreeMemory(call);
         const member = members.find((row) => row.host === host || row.hostName === host);
         if (member === undefined) throw new HttpError("HTTP_NOT_FOUND", "no host has this name or id");
         return ok(hostDetail(member, await call("list", {}), members));
@@ -104,7 +105,7 @@ function hostRoutes(list: List, kept: AnswerCache): Route[] {
       ...view,
       path: "/hosts/{host}/commands",
       answers: { 200: TakenCommands },
-      summary: "Which commands the host takes from the one that answers; asked anew at most every 10 s",
+      summary: "Which commands the host takes from the one that answers",
       run: async ({ call, path: { host = "" } }) =>
         ok(await kept.get(host, () => call("taken-commands", { host }, { isDetached: true }))),
     }),

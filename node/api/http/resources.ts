@@ -8,11 +8,22 @@ import type {
   ReplicaSummary,
   SeenDomain,
 } from "../../contract/api.ts";
-import { formerNames } from "../../contract/former-hosts.ts";
+import { unusableNames } from "../../contract/former-hosts.ts";
+import type { Asked } from "./route.ts";
 
 export function seenDomain({ config: _, vbdFiles, ...rest }: DomainDetail): SeenDomain {
   if (vbdFiles === undefined) return rest;
   return { ...rest, vbdFiles: vbdFiles.map(({ uri: __, ...file }) => file) };
+}
+
+/** Lists the members, each with its free memory if it has told that. */
+export async function withFreeMemory(call: Asked["call"]): Promise<MemberRow[]> {
+  const [members, hosts] = await Promise.all([call("members", {}), call("hosts", {})]);
+  const free = new Map(hosts.map(({ host, freeMemoryBytes }) => [host, freeMemoryBytes]));
+  return members.map((member) => {
+    const freeMemoryBytes = free.get(member.host);
+    return freeMemoryBytes === undefined ? member : { ...member, freeMemoryBytes };
+  });
 }
 
 export function hostDetail(
@@ -21,7 +32,7 @@ export function hostDetail(
   members: readonly MemberRow[],
 ): HostDetail {
   const { host, hostName } = member;
-  const lost = new Set([hostName, ...formerNames(members)]);
+  const lost = new Set([hostName, ...unusableNames(members)]);
   const copies = domains.flatMap(({ id, name, host: owner, hostName: ownerName, replicas }) => {
     if (owner === host) return [];
     return replicas
@@ -52,7 +63,7 @@ function lossOf(row: DomainRow, lostHosts: ReadonlySet<string>): HostDetail["ifI
     .filter((replica) => !lostHosts.has(replica.hostName))
     .toSorted((a, b) => b.generation - a.generation || ageOf(a) - ageOf(b));
   const next = row.restart?.takesOver;
-  const lost = { domain: id, name, state, ...(next !== undefined && { restartsOn: next }) };
+  const lost = { domain: id, name, state, ...(next !== undefined && !lostHosts.has(next) && { restartsOn: next }) };
   if (newest === undefined) return lost;
   const { generation, dirtyBlocks, ageSeconds } = newest;
   return {

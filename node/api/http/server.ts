@@ -19,7 +19,7 @@ import { checkRoutes } from "./checks.ts";
 import { commandRoutes } from "./commands.ts";
 import { limitConnections } from "./connections.ts";
 import { drainRoutes } from "./drains.ts";
-import { Feed } from "./feed.ts";
+import { Feed, type FeedDeps } from "./feed.ts";
 import { maintenanceRoutes } from "./maintenance.ts";
 import { networkRoutes } from "./networks.ts";
 import { openApi } from "./openapi.ts";
@@ -32,6 +32,9 @@ import { watchedKeyPair } from "./tls.ts";
 
 export type HttpServerDeps = Pick<AppDeps, "dispatcher" | "visitors" | "meter"> & {
   eventLog: EventLog;
+  followChanges: FeedDeps["followChanges"];
+  /** Notes a change that is neither a command nor a record. */
+  noteChange(): void;
   migrations: MigrationBook;
   hostName: string;
   /** The audit log, for sign-ins and refused requests. All other changes are recorded by the dispatcher. */
@@ -97,10 +100,11 @@ export class HttpServer {
       ...maintenanceRoutes(),
       ...replicationRoutes({ hostName, now }),
       ...networkRoutes(),
-      ...drainRoutes({ hostName, apiPath: API_PATH, now }),
+      ...drainRoutes({ hostName, apiPath: API_PATH, now, noteChange: deps.noteChange }),
       new Feed({
         eventLog,
         migrations,
+        followChanges: deps.followChanges,
         visitors: deps.visitors,
         meter: deps.meter,
         stopping,

@@ -39,6 +39,7 @@ export function sessionRoutes({ visitors, audit }: SessionDeps): Route[] {
         }
         const { id, token, visitor, expiresAtMs } = session;
         record("sign-in", from, visitor, id);
+        await visitors.idle();
         return {
           status: 201,
           body: { token, role: visitor.role, expiresAt: new Date(expiresAtMs).toISOString() },
@@ -54,6 +55,7 @@ export function sessionRoutes({ visitors, audit }: SessionDeps): Route[] {
       run: async ({ token, from }) => {
         const session = visitors.leave(token);
         if (session !== undefined) record("sign-out", from, session.visitor, session.id);
+        await visitors.idle();
         return { status: 204 };
       },
     }),

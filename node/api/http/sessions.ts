@@ -1,8 +1,9 @@
-/** Stores browser sessions and sign-in codes, in memory only. Their ages use the monotonic clock. */
+/** Keeps browser sessions and sign-in codes. While the daemon runs, their ages use the monotonic clock. */
 
 import { createHash, randomBytes } from "node:crypto";
 import type { BrowserSession, Caller } from "../../contract/api.ts";
 import type { Clock } from "../../system/clock.ts";
+import type { SessionFile } from "./session-file.ts";
 
 export type Role = "view" | "operate" | "maintain";
 
@@ -17,6 +18,8 @@ const CODES_MAX = 100;
 const SESSION_MS = 12 * 60 * 60_000;
 const SESSION_IDLE_MS = 60 * 60_000;
 const SESSIONS_MAX = 1000;
+/** The use of sessions is stored at most once in this time. */
+const USE_STORED_MS = 60_000;
 
 type Session = { id: string; visitor: Visitor; from: string; beganAtMs: number; usedAtMs: number };
 
@@ -31,10 +34,20 @@ export class Sessions {
   readonly #codes = new Map<string, { visitor: Visitor; madeAtMs: number }>();
   /** All sessions by the hash of their token, the oldest first. */
   readonly #sessions = new Map<string, Session>();
+  readonly #file: SessionFile | undefined;
+  #savedAtMs = Number.NEGATIVE_INFINITY;
 
-  constructor(clock: Clock, onEnd: (tokenHash: string) => void) {
+  constructor({ clock, file }: { clock: Clock; file: SessionFile | undefined }, onEnd: (tokenHash: string) => void) {
     this.#clock = clock;
+    this.#file = file;
     this.#onEnd = onEnd;
+    const wallMs = clock.wallMs();
+    const offsetMs = clock.nowMs() - wallMs;
+    for (const { tokenHash, beganAtMs, usedAtMs, ...session } of file?.read() ?? []) {
+      // If the host's clock was set back, the session's age is not known.
+      if (usedAtMs > wallMs) continue;
+      this.#sessions.set(tokenHash, { ...session, beganAtMs: beganAtMs + offsetMs, usedAtMs: usedAtMs + offsetMs });
+    }
   }
 
   /** Makes a code with which one browser can sign in once. It is valid for five minutes. */
@@ -57,6 +70,7 @@ export class Sessions {
     this.#sessions.set(hashOf(token), { id, visitor, from, beganAtMs: now, usedAtMs: now });
     const [oldest] = this.#sessions.keys();
     if (this.#sessions.size > SESSIONS_MAX && oldest !== undefined) this.#end(oldest);
+    this.#save();
     return { id, token, visitor, expiresAtMs: this.#clock.wallMs() + SESSION_MS };
   }
 
@@ -69,6 +83,7 @@ export class Sessions {
       return undefined;
     }
     session.usedAtMs = this.#clock.nowMs();
+    if (session.usedAtMs - this.#savedAtMs >= USE_STORED_MS) this.#save();
     return session.visitor;
   }
 
@@ -113,7 +128,21 @@ export class Sessions {
 
   #end(tokenHash: string): void {
     this.#sessions.delete(tokenHash);
+    this.#save();
     this.#onEnd(tokenHash);
+  }
+
+  #save(): void {
+    this.#savedAtMs = this.#clock.nowMs();
+    this.#file?.save(() => {
+      const offsetMs = this.#clock.wallMs() - this.#clock.nowMs();
+      return [...this.#sessions].map(([tokenHash, session]) => ({
+        ...session,
+        tokenHash,
+        beganAtMs: Math.floor(session.beganAtMs + offsetMs),
+        usedAtMs: Math.floor(session.usedAtMs + offsetMs),
+      }));
+    });
   }
 }
 

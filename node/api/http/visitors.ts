@@ -14,6 +14,7 @@ import {
   secret,
   type Visitor,
 } from "./sessions.ts";
+import type { SessionFile } from "./session-file.ts";
 import type { TokenFile, TokenRecord } from "./token-file.ts";
 
 /** A token's last use is stored at most once in this time, because each change writes the file. */
@@ -26,16 +27,18 @@ const WRONG_PER_SECOND_MAX = 10;
 
 export class Visitors {
   readonly #file: TokenFile;
+  readonly #sessionFile: SessionFile | undefined;
   readonly #clock: Clock;
   readonly #sessions: Sessions;
   /** For each token in use, by its hash: what to call when the token is no longer valid. */
   readonly #followers = new Map<string, Set<() => void>>();
   #wrong = { secondMs: Number.NEGATIVE_INFINITY, count: 0 };
 
-  constructor({ file, clock }: { file: TokenFile; clock: Clock }) {
+  constructor({ file, sessionFile, clock }: { file: TokenFile; sessionFile?: SessionFile; clock: Clock }) {
+ this.#sessionFile = sessionFile;
     this.#file = file;
     this.#clock = clock;
-    this.#sessions = new Sessions(clock, (tokenHash) => this.#ended(tokenHash));
+    this.#sessions = new Sessions({ clock, file: sessionFile }, (tokenHash) => this.#ended(tokenHash));
   }
 
   /** Makes a code with which one browser can sign in once. It is valid for five minutes. */
@@ -102,9 +105,9 @@ export class Visitors {
     return this.#file.tokens().map(({ sha256: _, ...token }) => token);
   }
 
-  /** Resolves when the times of last use of all tokens are stored. */
-  idle(): Promise<void> {
-    return this.#file.idle();
+  /** Resolves when all changes of tokens and sessions are stored. */
+  async idle(): Promise<void> {
+    await Promise.all([this.#file.idle(), this.#sessionFile?.idle()]);
   }
 
   /** Removes the token with this name. Throws USAGE if there is none. */

@@ -11,7 +11,7 @@ import type { ApiDeps } from "../deps.ts";
 /** How often this host looks for new migrations. */
 const POLL_EVERY_MS = 10_000;
 /** How often a host is asked while one of its migrations runs. */
-const FOLLOW_EVERY_MS = 2_000;
+const FOLLOW_EVERY_MS = 1_000;
 const ANSWER_TIMEOUT_MS = 2_000;
 /** At most this many hosts are asked in one poll. In a larger cluster, the next poll asks the next ones. */
 const ASKED_MAX = 16;
@@ -58,6 +58,13 @@ export class FarMigrations {
     };
   }
 
+  /** Asks a host at once, because something has changed there. */
+  async changed(host: string): Promise<void> {
+    if (this.#watchers === 0 || this.#moving.has(host) || !(await this.#askHost(host))) return;
+    this.#moving.add(host);
+    this.#next(FOLLOW_EVERY_MS);
+  }
+
   #next(afterMs: number): void {
     clearTimeout(this.#timer);
     this.#timer = setTimeout(async () => {
@@ -74,6 +81,7 @@ export class FarMigrations {
   async ask(): Promise<boolean> {
     const views = this.#deps.membership.views();
     const alive = views.filter(({ status }) => status === "alive").map(({ host }) => host);
+    for (const { host, status } of views) if (status === "dead") this.#deps.migrations.unheard(host);
     if (alive.length > HOSTS_MAX) return false;
     const followed = alive.filter((host) => this.#moving.has(host)).slice(0, ASKED_MAX);
     const asked = new Set([...followed, ...this.#look(alive)]);
@@ -111,6 +119,7 @@ export class FarMigrations {
       return own.some(({ state }) => state === "running");
     } catch (error) {
       log.debug("a host did not tell of its migrations", { source: host, reason: messageOf(error) });
+      migrations.unheard(host);
       return false;
     }
   }

@@ -58,6 +58,14 @@ export class MigrationBook {
     if (result.endedAt !== undefined) this.settled(id, result);
   }
 
+  /** Notes that a host does not answer, so that the progress of its migrations is no longer known. */
+  unheard(host: string): void {
+    for (const entry of this.all()) {
+      if (this.tellerOf(entry.id) !== host || entry.endedAt !== undefined || entry.unheardSince) continue;
+      this.#set({ ...entry, unheardSince: new Date(entry.changedAtMs).toISOString() });
+    }
+  }
+
   /**
    * Forgets the migrations between other hosts that still run. Call this when nobody watches them any more: this host
    * would not hear of their end, and `list` would show them for ever.
@@ -177,7 +185,7 @@ export class MigrationBook {
   }
 
   #end(entry: BookedMigration, how: Partial<BookedMigration>): void {
-    const { linkLostAt: _, ...rest } = entry;
+    const { linkLostAt: _, unheardSince: __, ...rest } = entry;
     this.#set({ ...rest, ...how, endedAt: this.#time() });
     // Migrations of other hosts have their own limit, so that they cannot push out this host's.
     const ended = this.all().filter((each) => each.state !== "running" && this.isOurs(each));

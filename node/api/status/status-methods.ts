@@ -103,6 +103,7 @@ export function statusHandlers(
       ),
     failovers: () => notices.failovers.open(),
     restarts: async ({ owner }) => restartsOf(deps, owner),
+    changes: async ({ after }) => ({ mark: await deps.changes.next(after) }),
     events: (params) => events(deps, params),
     migrations: async ({ migration, lately }, { caller }) => {
       if (lately) return latelyMoving(deps);

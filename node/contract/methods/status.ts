@@ -104,6 +104,13 @@ export const statusMethods = {
     isOpenToMembers: true,
     findsRemovedDomains: true,
   }),
+  /** Returns a mark of this host's state. If it is still `after`, waits up to 20 s for any change on this host. */
+  changes: method({
+    params: z.strictObject({ after: z.string().max(100).exactOptional() }),
+    result: z.strictObject({ mark: z.string().max(100) }),
+    audited: false,
+    isOpenToMembers: true,
+  }),
   /** Returns metrics for a monitoring system. */
   metrics: method({
     params: noParams,

@@ -40,6 +40,7 @@ export const TakenCommands = z.strictObject({
   host: z.string(),
   hostName: z.string(),
   commands: z.array(HostCommand).readonly(),
+  isAdmin: z.literal(true).describe("it takes every command about a VM").exactOptional(),
   reason: z.string().describe("why it does not take all of them").exactOptional(),
   remedy: z.string().describe("what to do about that").exactOptional(),
 });

@@ -19,6 +19,7 @@ export const Migration = z.strictObject({
   endedAt: Time.exactOptional(),
   progress: Progress.describe("the last known progress").exactOptional(),
   linkLostAt: Time.describe("since when the migration waits for its link").exactOptional(),
+  unheardSince: Time.describe("the source no longer answers, and `progress` is of this time").exactOptional(),
   report: HopReport.describe("what it has cost, once it is completed").exactOptional(),
   problem: z
     .strictObject({ code: z.string(), message: z.string(), remedy: z.string().exactOptional() })

@@ -9,7 +9,7 @@ import { messageOf } from "../../../protocol/errors.ts";
 import { explainIssues } from "../../../protocol/issue-words.ts";
 import type { ApiMethod } from "../../contract/api.ts";
 import { methodOf } from "../../contract/methods.ts";
-import { HOST_COMMANDS, type HostCommand } from "../../contract/schemas/commands.ts";
+import { ADMIN_RIGHTS, type HostRight } from "../../contract/schemas/commands.ts";
 import { ApiError } from "../../errors/control-errors.ts";
 import { NodeError } from "../../errors/errors.ts";
 import type { Channel } from "../../transport/network.ts";
@@ -56,10 +56,10 @@ export class CommandSender {
   }
 
   /** Asks a host which commands it accepts from this one. Throws PEER_UNREACHABLE. */
-  async taken(host: string): Promise<HostCommand[]> {
+  async taken(host: string): Promise<HostRight[]> {
     const said = await this.#askOnce(host, { ask: "taken" });
     const commands = said.say === "taken" ? said.commands : [];
-    return HOST_COMMANDS.filter((command) => commands.includes(command));
+    return ADMIN_RIGHTS.filter((command) => commands.includes(command));
   }
 
   /**

@@ -41,9 +41,13 @@ export class HostMaintain {
     this.doctor = new DoctorCheck({ folder, dataDir, socketPath: config.api.socketPath });
   }
 
-  /** Call this before the network starts. */
-  serve(objectionsTo: (host: string) => Promise<readonly Objection[]>): Promise<void> {
-    return this.link.serve({ objectionsTo, onChange: () => this.#driver?.wake() });
+  /** Call this before the network starts. `onRecord` is called when the record of a run changes. */
+  serve(objectionsTo: (host: string) => Promise<readonly Objection[]>, onRecord: () => void = () => undefined): Promise<void> {
+    const onChange = (): void => {
+      this.#driver?.wake();
+      onRecord();
+    };
+    return this.link.serve({ objectionsTo, onChange });
   }
 
   /** Continues this host's turn, if it has one. Call this when the daemon answers commands. */

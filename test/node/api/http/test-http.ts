@@ -6,6 +6,7 @@ import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { text } from "node:stream/consumers";
 import { Dispatcher } from "../../../../node/api/dispatch.ts";
+import { Changes } from "../../../../node/api/events/changes.ts";
 import { EventLog } from "../../../../node/api/events/event-log.ts";
 import { HttpMeter } from "../../../../node/api/http/meter.ts";
 import { HttpServer, type HttpServerOptions } from "../../../../node/api/http/server.ts";
@@ -31,6 +32,7 @@ export type Ask = {
 
 export type TestHttp = AsyncDisposable & {
   server: HttpServer;
+  changes: Changes;
   /** The server's port now; 0 while it does not listen. */
   readonly port: number;
   visitors: Visitors;
@@ -69,7 +71,7 @@ export async function startTestHttp(
   };
   const audit = new AuditLog({ folder: join(folder, "audit"), log });
   await audit.open();
-  const dispatcher = new Dispatcher({ handlers: handlersOf({ members: () => [], ...handlers }), log, audit });
+  const dispatcher = new Dispatcher({ handlers: handlersOf({ members: () => [], hosts: () => [], ...handlers }), log, audit });
   const migrations = new MigrationBook(now);
   const members = new Set<(change: MembershipChange) => void>();
   const listen = (): (() => void) => () => undefined;
@@ -90,7 +92,9 @@ export async function startTestHttp(
   eventLog.start();
   const meter = new HttpMeter();
   const parts = { hostName: "alpha", dispatcher, visitors, meter, log, audit, now, migrations, eventLog };
-  const server = new HttpServer(parts, { host: "127.0.0.1", port: 0, names: [], tls: undefined, ...options });
+  const changes = new Changes();
+  const followChanges = (listener: () => void): void => void changes.onChange(listener);
+  const server = new HttpServer({ ...parts, followChanges, noteChange: () => changes.note() }, { host: "127.0.0.1", port: 0, names: [], tls: undefined, ...options });
   const end = async (): Promise<void> => {
     await server.stop();
     await visitors.idle();
@@ -107,6 +111,7 @@ export async function startTestHttp(
       return portNow();
     },
     server,
+    changes,
     visitors,
     meter,
     logged,
