@@ -13,11 +13,14 @@ import { watchDisks } from "../storage/files/hanging-disks.ts";
 import { SpaceReserve } from "../storage/files/space-reserve.ts";
 import { LevelMetadata } from "../storage/metadata/metadata.ts";
 import type { ApiDeps } from "./api/deps.ts";
-import { Dispatcher } from "./api/dispatch.ts";
+import { Dispatcher, type DispatcherDeps } from "./api/dispatch.ts";
+import { Changes } from "./api/events/changes.ts";
 import { EventFile } from "./api/events/event-file.ts";
 import { EventLog } from "./api/events/event-log.ts";
+import { followCluster } from "./api/events/follow-cluster.ts";
 import { learnMissedEvents } from "./api/events/missed-events.ts";
 import { HttpInterface } from "./api/http/http-interface.ts";
+import { SessionFile } from "./api/http/session-file.ts";
 import { TokenFile } from "./api/http/token-file.ts";
 import { Visitors } from "./api/http/visitors.ts";
 import { isReturn } from "./api/labels/ruled-migrations.ts";
@@ -36,7 +39,7 @@ import { type HostPaths, hostPaths } from "./config/host-paths.ts";
 import { listenMultiaddrs, parseListen } from "./config/listen.ts";
 import { doubtsOfPrograms, refuseOpenKernels } from "./config/open-programs.ts";
 import { tooLongForDomains } from "./config/socket-path.ts";
-import type { AskedChange, Happening, MigrationSummary } from "./contract/api.ts";
+import type { Happening, MigrationSummary } from "./contract/api.ts";
 import { withDomainName } from "./contract/audited-calls.ts";
 import { ArrivalSpace } from "./control/arrival-space.ts";
 import { AuditLog } from "./control/audit/audit-log.ts";
@@ -96,6 +99,7 @@ type Host = {
   audit: AuditLog;
   visitors: Visitors;
   events: EventFile;
+  changes: Changes;
   past: readonly Happening[];
   singleCopy: SingleCopyDomains;
   allowed: AllowedHosts;
@@ -148,18 +152,19 @@ async function openHost(config: NodeConfig): Promise<Host> {
   // Disks that hang must leave LevelDB two of Node's four threads.
   watchDisks({ home: dataDir, threads: 2 });
   const identity = await loadOrCreateIdentity(keyFile(dataDir));
-  const metadata = await openMetadata(paths, { hostId: identity.hostId, log });
+  const changes = new Changes();
+  const metadata = await openMetadata(paths, { hostId: identity.hostId, log, changes });
   const names = { dataDir, hostName };
   const audit = new AuditLog({ folder: paths.audit, log });
   const clock = new ClusterClock(systemClock);
   const cluster = await HostCluster.load({ ...names, identity, clock, log, audit });
   const file = new TokenFile(tokenFile(dataDir), log);
-  const visitors = new Visitors({ file, clock: systemClock });
+  const visitors = new Visitors({ file, sessionFile: new SessionFile(paths.sessions, log), clock: systemClock });
   const events = new EventFile(paths.events, log);
   const [past, singleCopy] = [await events.load(), new SingleCopyDomains(paths.singleCopy, log)];
   const stopped = Promise.withResolvers<void>();
   const allowed = new AllowedHosts(allowedHostsFile(dataDir), log);
-  const kept = { clock, events, past, singleCopy, allowed, shutdown: new HostShutdown() };
+  const kept = { clock, events, changes, past, singleCopy, allowed, shutdown: new HostShutdown() };
   return { config, names, paths, log, identity, metadata, cluster, audit, visitors, ...kept, stopped };
 }
 
@@ -194,7 +199,7 @@ function buildDeps(host: Host): DaemonDeps {
   const now = clock.wallMs;
   const migrations = new MigrationBook(now);
   const known = { hostName: names.hostName, past, custody: (domain: string) => recovery.custody(domain) };
-  const eventLog = new EventLog({ ...known, peers, placements, membership, migrations, now });
+  const eventLog = new EventLog({ ...known, peers, placements, membership, migrations, now, changes: host.changes });
   events.follow(eventLog);
   network.onAddresses(() => tellAddresses(cluster, gossip));
   const links = buildLinks(host, gossip);
@@ -220,6 +225,7 @@ function buildDeps(host: Host): DaemonDeps {
     {
       config,
       onChanged: (domain) => {
+        host.changes.note();
         placements.update(domain).catch((error) => log.error("placement", { domain, error }));
         moves
           .changed(domain)
@@ -390,8 +396,7 @@ function buildApi(host: Host, built: DaemonDeps, { usableKinds, doubts }: Known)
     stop: () => stopped.resolve(),
   };
   const handlers = apiHandlers(deps);
-  const nameOf = (domain: string): string | undefined => eventLog.nameOf(domain);
-  const audit = { begin: (asked: AskedChange) => host.audit.begin(withDomainName(asked, nameOf)) };
+  const audit = auditOf(host, eventLog);
   const socket = new ControlServer({ handlers, log, audit }, { socketPath: config.api.socketPath });
   const dispatcher = new Dispatcher({ handlers, log, audit });
   const nameOfHost = (member: string): string => peers.nameOf(member);
@@ -408,12 +413,13 @@ function buildApi(host: Host, built: DaemonDeps, { usableKinds, doubts }: Known)
   });
   const restarts = new BusyRestarts({ ...deps, dispatcher, links: gossip.links });
   built.restarts.resolve(restarts);
+  const noteChange = (): void => host.changes.note();
   const work = new HostWork(deps, dispatcher);
   return {
     serve: async () => {
       await restarts.serve(network);
       await taker.serve(network);
-      await built.maintain.serve((member) => work.objectionsTo(member));
+      await built.maintain.serve((member) => work.objectionsTo(member), noteChange);
       await answerReading(network, { dispatcher, nameOf: nameOfHost, signal: stopping.signal });
     },
     start: async () => {
@@ -425,6 +431,8 @@ function buildApi(host: Host, built: DaemonDeps, { usableKinds, doubts }: Known)
         audit,
         visitors,
         eventLog,
+        noteChange,
+        followChanges: (listener, signal) => followCluster(deps, listener, signal),
         migrations,
         hostName,
         log,
@@ -439,6 +447,19 @@ function buildApi(host: Host, built: DaemonDeps, { usableKinds, doubts }: Known)
       stopping.abort(new Error("this host's daemon is stopping"));
       await Promise.all([socket.stop(), http.stop()]);
       await visitors.idle();
+    },
+  };
+}
+
+/** Writes each command to the audit log. Its end is also a change that a page may show. */
+function auditOf({ audit, changes }: Host, eventLog: EventLog): DispatcherDeps["audit"] {
+  return {
+    begin: (asked) => {
+      const record = audit.begin(withDomainName(asked, (domain) => eventLog.nameOf(domain)));
+      return (ending) => {
+        record(ending);
+        changes.note();
+      };
     },
   };
 }
@@ -554,13 +575,13 @@ function inOrder(host: Host, deps: DaemonDeps, api: Api): Part[] {
 
 async function openMetadata(
   paths: HostPaths,
-  { hostId, log }: { hostId: string; log: Log },
+  { hostId, log, changes }: { hostId: string; log: Log; changes: Changes },
 ): Promise<LevelMetadata> {
   const { metadata: folder, reserve: file } = paths;
   const reserve = new SpaceReserve(folder, file);
   // Check before opening, to leave the lock to a running repair.
   await refuseUnfinishedRepair(paths.dataDir);
-  const metadata = await LevelMetadata.open({ folder, reserve }).catch((error: unknown) => {
+  const metadata = await LevelMetadata.open({ folder, reserve, onWritten: () => changes.note() }).catch((error: unknown) => {
     throw nodeErrorOf(error);
   });
   // A repair may have begun just before this process took the lock.

@@ -293,8 +293,7 @@ const Qemu = z.strictObject({
 const Hooks = z.strictObject({
   folder: option(z.exactOptional(Path), {
     description:
-      "folder of executables run at the steps of a migration: pre-migrate, pre-freeze, post-resume, post-migrate, " +
-      "failed; `hooks` in the data folder unless set",
+      "folder of the hooks for migrations, maintenance and notifications; `hooks` in the data folder unless set",
     placeholder: "folder",
   }),
   timeoutMs: option(Milliseconds.default(10_000), {

@@ -23,7 +23,7 @@ export type HostPaths = {
   readonly kernels: string;
   /** The kernels and CDs that have come with Xen's VMs from other hosts. */
   readonly layers: string;
-  /** The programs that the operator wants to be run at certain events: see `node/data/hooks/`. */
+  /** The programs that the operator wants to be run at certain events: see `hooks-folder.ts`. */
   readonly hooks: string;
   /** The file that lists the VMs which `drain` has stopped. */
   readonly drained: string;
@@ -35,6 +35,10 @@ export type HostPaths = {
   readonly events: string;
   /** The file that lists the VMs which are meant to have no replica. */
   readonly singleCopy: string;
+  /** The file with the sessions of the browsers that are signed in. */
+  readonly sessions: string;
+  /** The file with the problems that the notify hook has told, or still has to tell. */
+  readonly notices: string;
   /** The failovers and failed migrations that an operator has acknowledged. */
   readonly acknowledged: string;
   /** The folder with the cluster's network records, and the scripts that tear those networks down on this host. */
@@ -97,6 +101,8 @@ export function hostPaths(dataDir: string): HostPaths {
     audit: join(dataDir, "audit"),
     events: join(dataDir, "events.jsonl"),
     singleCopy: join(dataDir, "put-away.json"),
+    sessions: join(dataDir, "sessions.json"),
+    notices: join(dataDir, "notices.json"),
     acknowledged: join(dataDir, "acknowledged.json"),
     networks: join(dataDir, "networks"),
     vbds,

@@ -3,6 +3,8 @@
  * host's data folder.
  */
 
+import { mkdir, readFile, writeFile } from "node:fs/promises";
+import { join } from "node:path";
 import { createHash } from "node:crypto";
 import { readFileSync } from "node:fs";
 import { expect } from "vitest";
@@ -81,6 +83,24 @@ export async function expectUnharmed(host: ClusterHost, domain: string): Promise
 /** Sends a recovery point to each replica now. Tries again, as the schedule would, if the VM is busy or the point fails. */
 export async function sendPoints(owner: ClusterHost, domain: string): Promise<void> {
   await expect.poll(() => owner.call("send-points", { domain })).toEqual({});
+}
+
+/** Gives each host a notify hook. Returns a function that lists the messages so far: teller, event, code and host. */
+export async function installNotify(hosts: readonly ClusterHost[]): Promise<() => Promise<string[]>> {
+  const path = join(hosts[0]!.dataDir, "..", "told");
+  await writeFile(path, "");
+  for (const { dataDir } of hosts) {
+    await mkdir(join(dataDir, "hooks"), { recursive: true });
+    await writeFile(join(dataDir, "hooks", "notify"), `#!/bin/sh\ncat >> ${path}\n`, { mode: 0o755 });
+  }
+  return async () =>
+    (await readFile(path, "utf8"))
+      .split("\n")
+      .slice(0, -1)
+      .map((line) => {
+        const { hostName, event, entry } = JSON.parse(line);
+        return [hostName, event, entry?.code, entry?.host].filter(Boolean).join(" ");
+      });
 }
 
 /** Kills the daemon, the fencing process and the guests at once, like a power failure. */

@@ -5,6 +5,8 @@ import { mkdtemp, rm, writeFile } from "node:fs/promises";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { expect, onTestFinished, test } from "vitest";
+import { makePage } from "../../node/page/make.ts";
+import { allShow, LACKING, Visitors } from "../../testnet/harness/browser.ts";
 import { Cluster } from "../../testnet/harness/cluster.ts";
 import { commandLine } from "../../testnet/harness/executable.ts";
 import { until } from "../../testnet/harness/waiting.ts";
@@ -12,7 +14,7 @@ import { LibvirtHosts, libvirtLacks } from "../../testnet/hosts/libvirt/libvirt-
 import { HAS_ASSEMBLER } from "../node/hypervisors/qemu/sector-guest.ts";
 import { makeImage } from "./qcow2-images.ts";
 
-const LACK = HAS_ASSEMBLER ? libvirtLacks() : "as and ld";
+const LACK = HAS_ASSEMBLER ? (libvirtLacks() ?? LACKING) : "as and ld";
 const IMAGES = "/var/lib/libvirt/images";
 const XML = `<domain type='qemu'>
   <name>vm</name><memory unit='MiB'>32</memory><vcpu>1</vcpu>
@@ -34,13 +36,13 @@ const XML = `<domain type='qemu'>
 </domain>`;
 
 test.skipIf(LACK !== undefined)(
-  `libvirt boots a copy as a transient domain, which ends with the daemon${LACK ? ` (this machine lacks ${LACK})` : ""}`,
+  `libvirt boots a copy as a transient domain, which ends with the daemon; the pages follow what virsh does${LACK ? ` (this machine lacks ${LACK})` : ""}`,
   async () => {
     const folder = await mkdtemp(join(tmpdir(), "sojourn-libvirt-"));
     onTestFinished(() => rm(folder, { recursive: true, force: true }));
     const libvirt = await LibvirtHosts.start(["alpha", "beta"]);
     onTestFinished(() => libvirt.stop());
-    const cluster = await Cluster.start({ names: ["alpha", "beta"], place: (name) => libvirt.place(name) });
+    const cluster = await Cluster.start({ names: ["alpha", "beta"], place: (name) => libvirt.place(name), http: "127.0.0.1:0" });
     onTestFinished(() => cluster.stop());
     const [alpha, beta] = [cluster.host("alpha"), cluster.host("beta")];
     for (const { name, dataDir } of cluster.hosts) {
@@ -74,6 +76,21 @@ test.skipIf(LACK !== undefined)(
       hasBooted: true,
     });
     expect(await left()).toBe("");
+
+    await makePage();
+    const visitors = await Visitors.start();
+    onTestFinished(() => visitors.stop());
+    const tabs = [await visitors.open(alpha), await visitors.open(beta)];
+    for (const { page } of tabs) await page.getByText("The only VM runs").waitFor();
+    for (const [command, state, text] of [
+      ["destroy", "shutoff", "The only VM does not run"],
+      ["start", "running", "The only VM runs"],
+    ] as const) {
+      await libvirt.virsh("alpha", command, "vm");
+      await until(`vm is ${state}`, async () => (await alpha.call("show", { domain: "vm" })).state === state || undefined);
+      await allShow(tabs, text);
+    }
+    await visitors.closeTabs();
 
     const running = Promise.withResolvers<unknown>();
     const trial = beta.call("try", { id: randomUUID(), domain: "vm" }, { onEvent: running.resolve });

@@ -1,10 +1,11 @@
 /** The page as an operator uses it, on a cluster of three hosts: it moves a domain, a host dies, and the network parts. */
 
+import { join } from "node:path";
 import { afterAll, afterEach, beforeAll, describe, expect, test } from "vitest";
 import { makePage } from "../../node/page/make.ts";
-import { barriersOf, LACKING, type Tab, Visitors } from "../../testnet/harness/browser.ts";
+import { allShow, barriersOf, LACKING, type Tab, Visitors } from "../../testnet/harness/browser.ts";
 import { Cluster, type ClusterHost } from "../../testnet/harness/cluster.ts";
-import { createDomain, expectUnharmed } from "../e2e/hosts.ts";
+import { createDomain, expectUnharmed, installNotify, sendPoints, sojourn } from "../e2e/hosts.ts";
 import { variants } from "../seeded.ts";
 
 /** Limits the speed of migrations. Copying the disk then takes some seconds, so there is time to cancel. */
@@ -150,6 +151,53 @@ describe.skipIf(LACKING !== undefined)(`the page of a cluster${LACKING ? ` (lack
     expect(complaints).toEqual([]);
   });
 
+  test("the page of every host shows each change within 2 s, and operates the VM once its host allows that", async () => {
+    const tabs: Tab[] = [];
+    for (const host of cluster.hosts) tabs.push(await visitors.open(host));
+    const showAll = async (view: string): Promise<void> => {
+      for (const tab of tabs) await show(tab, view);
+    };
+    await showAll("#/domains/db");
+    await lis!.call("stop", { domain: "db" });
+    await allShow(tabs, /^Start$/);
+    await lis!.call("start", { domain: "db" });
+    await allShow(tabs, /^Shut down$/);
+    await lis!.call("protect", { domain: "db", host: "ams", everyMs: 3_600_000 });
+    await allShow(tabs, "every 1 h");
+    for (const _ of ["first", "second"]) {
+      await sendPoints(lis!, "db");
+      const held = await lis!.call("points", { domain: "db" });
+      await allShow(tabs, `point ${held.find(({ hostName }) => hostName === "ams")!.point!.name},`);
+    }
+    expect(await sojourn(lis!, "backup", "db", "--to", join(cluster.folder, "db"))).toMatchObject({ code: 0 });
+    await allShow(tabs, "made on lis");
+
+    const { page } = tabs[1]!;
+    const end = page.getByRole("button", { name: "End the replication to ams" });
+    expect(await end.getAttribute("title")).toContain("sojourn allow ber --admin");
+    await lis!.call("allow", { host: "ber", admin: true });
+    await end.click({ timeout: 5_000 });
+    await page.getByRole("button", { name: "End replication" }).click();
+    await page.getByRole("dialog").waitFor({ state: "hidden" });
+    await allShow([tabs[2]!], "gets no more points");
+
+    await showAll("#/hosts/lis");
+    await lis!.call("maintenance", { host: "lis", on: true });
+    await allShow(tabs, "It still runs 1 VM.");
+    await lis!.call("maintenance", { host: "lis", on: false });
+    expect(tabs.flatMap(({ complaints }) => complaints)).toEqual([]);
+  });
+
+  test("the page says within seconds that its daemon hangs, and goes on when that answers again", async () => {
+    const { page } = await visitors.open(ber!);
+    const { pid } = await ber!.call("info", {});
+    const banner = page.getByText(/ber has not answered since/);
+    process.kill(pid, "SIGSTOP");
+    await banner.waitFor({ timeout: NOTICE_MS }).finally(() => process.kill(pid, "SIGCONT"));
+    await banner.waitFor({ state: "detached" });
+    await cluster.formed();
+  });
+
   test("a user who may only view sees disabled buttons", async () => {
     const tab = await visitors.open(ber!, { role: "view" });
     await show(tab, "#/domains/web");
@@ -158,7 +206,8 @@ describe.skipIf(LACKING !== undefined)(`the page of a cluster${LACKING ? ` (lack
     expect(await stop.getAttribute("title")).toContain("sojourn ui");
   });
 
-  test("the page of each host shows a dead host and a partition as that host sees them", async () => {
+  test("the page of each host shows a dead host and a partition as that host sees them, and each side tells", async () => {
+    const told = await installNotify(cluster.hosts);
     const [onAms, onBer] = [await visitors.open(ams!), await visitors.open(ber!)];
     await lis!.kill9();
     const { page } = onAms;
@@ -173,6 +222,9 @@ describe.skipIf(LACKING !== undefined)(`the page of a cluster${LACKING ? ` (lack
     const rowOf = (tab: Tab) => tab.page.getByRole("row", { name: /^web/ });
     await rowOf(onAms).getByText(/ran/).waitFor();
     await rowOf(onBer).getByText("runs", { exact: true }).waitFor();
+    await expect.poll(told, { timeout: 60_000 }).toEqual(
+      expect.arrayContaining(["ams appeared HOST_SILENT ber", "ber appeared HOST_SILENT ams"]),
+    );
 
     await ams!.kill9();
     await page.getByText(/ams has not answered since/).waitFor();

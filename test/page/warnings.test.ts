@@ -5,7 +5,7 @@ import { afterAll, afterEach, beforeAll, describe, expect, onTestFinished, test 
 import type { ApiHandlers, MemberRow, Protection } from "../../node/contract/api.ts";
 import { makePage } from "../../node/page/make.ts";
 import { barriersOf, LACKING, type Tab, Visitors } from "../../testnet/harness/browser.ts";
-import { startTestHttp } from "../node/api/http/test-http.ts";
+import { startTestHttp, type TestHttp } from "../node/api/http/test-http.ts";
 import { domainDetail, domainRow, hopReport, hostRows, planRows, status } from "../node/api/samples.ts";
 
 const ALPHA = hostRows[0]!;
@@ -27,7 +27,7 @@ describe.skipIf(LACKING !== undefined)(`warnings on the page${LACKING ? ` (lacks
   afterEach(() => visitors?.closeTabs());
   afterAll(() => visitors?.stop());
 
-  async function open(view: string, handlers: Partial<ApiHandlers>): Promise<Tab> {
+  async function open(view: string, handlers: Partial<ApiHandlers>): Promise<Tab & { http: TestHttp }> {
     const http = await startTestHttp({
       status: () => status,
       members: () => [ALPHA, BETA],
@@ -39,7 +39,7 @@ describe.skipIf(LACKING !== undefined)(`warnings on the page${LACKING ? ` (lacks
     const { code } = http.visitors.code({ caller: { kind: "user", name: "anna" }, role: "operate" });
     const tab = await visitors.openLink(`${http.server.url}#code=${code}`);
     await tab.page.goto(`${http.server.url}#/${view}`);
-    return tab;
+    return { ...tab, http };
   }
 
   test("a start shows its warnings, also if the user has closed the dialog meanwhile", async () => {
@@ -125,5 +125,74 @@ describe.skipIf(LACKING !== undefined)(`warnings on the page${LACKING ? ` (lacks
       list: () => [copyOn("gamma"), { ...copyOn("beta"), id: "2", name: "db" }],
     });
     await page.getByText("2 stop, web is lost").waitFor();
+  });
+
+  test("a copy on a host that is down saves no VM", async () => {
+    const { page, http } = await open("", {
+      members: () => [ALPHA, { ...BETA, state: "dead" }],
+      list: () => [{ ...domainRow, replicas: [{ hostName: "beta", generation: 3, kind: "replica" }] }],
+    });
+    await page.getByText("1 stops, web is lost").waitFor();
+    await page.goto(`${http.server.url}#/hosts/alpha`);
+    await page.getByRole("row", { name: /^web.*none all of it/ }).waitFor();
+  });
+
+  test("a dialog closes when its subject changes, and a form refuses a negative limit", async () => {
+    let detail = domainDetail;
+    const limits: unknown[] = [];
+    const { page, http } = await open("domains/web", {
+      show: () => detail,
+      protect: ({ bandwidth }) => {
+        limits.push(bandwidth);
+        return { ...WEB, protection: [] };
+      },
+    });
+    await click(page, "Shut down");
+    await page.getByRole("dialog").waitFor();
+    detail = { ...domainDetail, state: "shutoff" };
+    http.changes.note();
+    await page.getByRole("dialog").waitFor({ state: "hidden", timeout: 10_000 });
+    await click(page, "Replicate web");
+    for (const limit of ["-3", "0.3"]) {
+      await page.getByLabel("Most MiB per second").fill(limit);
+      await click(page, "Replicate");
+    }
+    await page.getByRole("dialog").waitFor({ state: "hidden" });
+    expect(limits).toEqual([[{ bytesPerSecond: 314_573 }]]);
+  });
+
+  test("a new link takes effect in an open tab, a refused button says why, and so does a session's end", async () => {
+    const { page, http } = await open("", {});
+    const { code } = http.visitors.code({ caller: { kind: "user", name: "bob" }, role: "view" });
+    await page.goto(`${http.server.url}#code=${code}`);
+    await page.getByText("You may look, and change nothing").waitFor();
+    await page.goto(`${http.server.url}#/domains/web`);
+    await page.getByRole("button", { name: "Shut down" }).click({ force: true });
+    await page.getByRole("dialog").getByText("This session is read-only").waitFor();
+    http.visitors.endSessions("all");
+    await page.getByText("The session has ended").waitFor();
+  });
+
+  test("on a phone, a long name widens no view and no dialog; Find works in a VM's view", async () => {
+    const name = "a".repeat(57);
+    const { page, http } = await open(`domains/${name}`, {
+      list: () => [{ ...domainRow, name }],
+      show: () => ({ ...domainDetail, name }),
+    });
+    await page.setViewportSize({ width: 360, height: 700 });
+    const overflow = (selector: string) =>
+      page.locator(selector).evaluate(({ scrollWidth, clientWidth }) => scrollWidth - clientWidth);
+    await click(page, "Shut down");
+    await page.getByRole("dialog").waitFor();
+    expect([await overflow("html"), await overflow("dialog")]).toEqual([0, 0]);
+    await click(page, "Keep it running");
+    await page.locator("#find").pressSequentially("zzz");
+    await page.getByText("No VM matches “zzz”.").waitFor();
+    await page.locator("#find").fill("");
+    for (const view of ["", "hosts/alpha"]) {
+      await page.goto(`${http.server.url}#/${view}`);
+      await page.getByRole("link", { name }).first().waitFor();
+      expect(await overflow("html"), view).toBe(0);
+    }
   });
 });

@@ -82,3 +82,11 @@ export async function barriersOf({ page }: Tab): Promise<string[]> {
   const { violations } = await new AxeBuilder({ page }).analyze();
   return violations.map(({ id, nodes }) => `${id}: ${nodes.map(({ html }) => html).join(" ")}`);
 }
+
+/** A page shows a change within this time. */
+const AGREE_MS = 2_000;
+
+/** Expects that every tab soon shows the text. Call it as soon as the command that makes the change has returned. */
+export async function allShow(tabs: readonly Tab[], text: string | RegExp): Promise<void> {
+  await Promise.all(tabs.map(({ page }) => page.getByText(text).first().waitFor({ timeout: AGREE_MS })));
+}

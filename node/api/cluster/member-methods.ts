@@ -28,7 +28,7 @@ export function memberHandlers(deps: ApiDeps, inventories: Inventories): Pick<Ap
     members: async () => listedMembers(deps, await memberRows(deps)),
     "host-map": hostMaps(deps),
     watch: async (_, call) => {
-      const stops = [far.watch(), deps.changes.onChange((host) => host && void far.changed(host))];
+      const stops = [far.watch(), deps.eventLog.changes.onChange((host) => host && void far.changed(host))];
       return watch(deps, call).finally(() => {
         for (const stop of stops) stop();
       });

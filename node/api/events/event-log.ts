@@ -9,6 +9,7 @@ import type { Peers } from "../../control/peers/peers.ts";
 import type { DomainView, HostPlacements } from "../../control/placement/host-placements.ts";
 import { failoverOf, failoverText } from "../failover/failovers.ts";
 import type { BookedMigration, MigrationBook } from "../migrations/migration-book.ts";
+import { Changes } from "./changes.ts";
 
 export type EventLogDeps = {
   hostName: string;
@@ -21,6 +22,7 @@ export type EventLogDeps = {
   /** Fetches a VM's signed ownership history. Without it, every change of a VM's host counts as a move. */
   custody?(domain: string): Promise<CustodyReport>;
   now(): number;
+  changes?: Changes;
 };
 
 type News = Omit<Happening, "number" | "at">;
@@ -46,6 +48,8 @@ const SAME_MS = 2 * 60_000;
 type Known = { name: string; hostName: string; generation: number; state: string; isContested: boolean };
 
 export class EventLog {
+  /** Every event is also a change, but most changes are too small for an event. */
+  readonly changes: Changes;
   readonly #deps: EventLogDeps;
   /** All kept events, the oldest first. */
   #events: Happening[] = [];
@@ -61,6 +65,7 @@ export class EventLog {
 
   constructor(deps: EventLogDeps) {
     this.#deps = deps;
+    this.changes = deps.changes ?? new Changes();
     this.#events = (deps.past ?? []).slice(-KEPT_MAX);
     this.#count = this.#events.at(-1)?.number ?? 0;
   }
@@ -159,6 +164,7 @@ export class EventLog {
     this.#events.push(event);
     // Remove old events only when there are 10 % too many: each removal copies the whole list.
     if (this.#events.length > KEPT_MAX * 1.1) this.#events = newestOf(this.#events);
+    this.changes.note();
     for (const listener of this.#listeners) listener(event);
   }
 

@@ -169,9 +169,7 @@ export class Feed {
       setInterval(() => this.#comment(), COMMENT_EVERY_MS),
     ];
     const forget = [
-      eventLog.onEvent((event) => {
- this.#hasChanged = true;
- this.#tell("happened", event); }),
+      eventLog.onEvent((event) => this.#tell("happened", event)),
       migrations.onChange(({ changedAtMs: _, ...migration }) => {
         const name = eventLog.nameOf(migration.domain) ?? migration.domain;
         this.#changed.migrations.set(migration.id, { ...migration, name });

@@ -1,8 +1,8 @@
 /** Connects the notifier to the daemon's other components, and answers its RPC methods. */
 
-import { join } from "node:path";
 import type { NodeConfig } from "../../config/config.ts";
 import { hooksFolder } from "../../config/hooks-folder.ts";
+import { hostPaths } from "../../config/host-paths.ts";
 import type { ApiHandlers, Status } from "../../contract/api.ts";
 import type { notifyMethods } from "../../contract/methods/notify.ts";
 import { isShort } from "../../control/commands/far-reading.ts";
@@ -35,7 +35,7 @@ export function hostNotifier(deps: ApiDeps, config: NodeConfig, status: () => St
       others: () => membership.active().filter((host) => host !== self),
       ask: async (host) => (await reader.read(host, { method: "notices", params: {} }, ANSWER_MS)).filter(isShort),
     },
-    join(config.dataDir, "notices.json"),
+    hostPaths(config.dataDir).notices,
   );
   deps.eventLog.onEvent(({ kind, isWrong }) => {
     if (kind === "host" || isWrong) notifier.wake();

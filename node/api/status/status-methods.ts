@@ -76,6 +76,10 @@ export function statusHandlers(
   const acknowledgements = new Acknowledgements(hostPaths(deps.dataDir).acknowledged, deps.log);
   const notices: Notices = { acknowledgements, failovers: new FailoverNotices(deps, acknowledgements) };
   const metrics = new Metrics(deps, { tried, health, failovers: notices.failovers });
+  deps.eventLog.changes.onChange((host) => {
+    // This also makes `health` ask the other hosts again.
+    if (host !== undefined) tried.forget();
+  });
   const asked = new AskedMigrations(deps);
   const sources: Sources = {
     since,
@@ -103,7 +107,7 @@ export function statusHandlers(
       ),
     failovers: () => notices.failovers.open(),
     restarts: async ({ owner }) => restartsOf(deps, owner),
-    changes: async ({ after }) => ({ mark: await deps.changes.next(after) }),
+    changes: async ({ after }) => ({ mark: await deps.eventLog.changes.next(after) }),
     events: (params) => events(deps, params),
     migrations: async ({ migration, lately }, { caller }) => {
       if (lately) return latelyMoving(deps);

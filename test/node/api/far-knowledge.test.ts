@@ -265,6 +265,25 @@ test("a migration between other hosts is known here, and is not taken for one th
   expect(await new FarMigrations({ ...deps, membership }).ask()).toBe(false);
 });
 
+test("the progress of a migration counts as old while its source does not answer", async () => {
+  let isUp = true;
+  const { migrations, deps } = partsFor(() => {
+    if (!isUp) throw new Error("the daemon has stopped");
+    return [moving];
+  });
+  let nowMs = 0;
+  const far = new FarMigrations(deps, () => (nowMs += 60_000));
+  const unheard = async (): Promise<boolean> => {
+    await far.ask();
+    return migrations.get("m-1")?.unheardSince !== undefined;
+  };
+  expect(await unheard()).toBe(false);
+  isUp = false;
+  expect(await unheard()).toBe(true);
+  isUp = true;
+  expect(await unheard()).toBe(false);
+});
+
 test("a migration between other hosts is forgotten when nobody watches it any more, unless it has ended", async () => {
   let rows: readonly Migration[] = [moving, { ...moving, id: "m-2", domain: "id-2" }];
   const { migrations, deps } = partsFor(() => rows);

@@ -1,6 +1,10 @@
-import { expect, test } from "vitest";
+import { mkdtemp, readFile, rm } from "node:fs/promises";
+import { tmpdir } from "node:os";
+import { join } from "node:path";
+import { expect, onTestFinished, test } from "vitest";
 import { accessHandlers } from "../../../../node/api/cluster/access-methods.ts";
 import type { ApiDeps } from "../../../../node/api/deps.ts";
+import { SessionFile } from "../../../../node/api/http/session-file.ts";
 import { TokenFile } from "../../../../node/api/http/token-file.ts";
 import { Visitors } from "../../../../node/api/http/visitors.ts";
 import { NO_LOG } from "../../../../node/system/log.ts";
@@ -82,4 +86,28 @@ test("the audit log has each browser that signs in and out, with its address and
     { ...known, change: "sign-in" },
     { ...known, change: "sign-out" },
   ]);
+});
+
+test("a session lasts its hour through restarts, and one that was ended stays ended", async () => {
+  const folder = await mkdtemp(join(tmpdir(), "sojourn-sessions-"));
+  onTestFinished(() => rm(folder, { recursive: true }));
+  const path = join(folder, "sessions.json");
+  let wallMs = Date.parse("2026-01-02T03:04:05Z");
+  let visitors!: Visitors;
+  const restartAfter = async (minutes: number): Promise<void> => {
+    await visitors?.idle();
+    wallMs += minutes * 60_000;
+    const [file, sessionFile] = [new TokenFile(join(folder, "tokens.json"), NO_LOG), new SessionFile(path, NO_LOG)];
+    visitors = new Visitors({ file, sessionFile, clock: { nowMs: () => 5, wallMs: () => wallMs } });
+  };
+  await restartAfter(0);
+  const [used, unused, left] = [1, 2, 3].map(() => visitors.enter(visitors.code(anna).code)!.token);
+  visitors.leave(left!);
+  await restartAfter(59);
+  expect(await readFile(path, "utf8")).not.toContain(used);
+  expect([visitors.find(used!), visitors.find(left!)]).toEqual([anna, undefined]);
+  await restartAfter(2);
+  expect([visitors.find(used!), visitors.find(unused!)]).toEqual([anna, undefined]);
+  await restartAfter(-10);
+  expect(visitors.find(used!)).toBeUndefined();
 });

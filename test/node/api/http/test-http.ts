@@ -6,7 +6,7 @@ import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { text } from "node:stream/consumers";
 import { Dispatcher } from "../../../../node/api/dispatch.ts";
-import { Changes } from "../../../../node/api/events/changes.ts";
+import type { Changes } from "../../../../node/api/events/changes.ts";
 import { EventLog } from "../../../../node/api/events/event-log.ts";
 import { HttpMeter } from "../../../../node/api/http/meter.ts";
 import { HttpServer, type HttpServerOptions } from "../../../../node/api/http/server.ts";
@@ -92,7 +92,7 @@ export async function startTestHttp(
   eventLog.start();
   const meter = new HttpMeter();
   const parts = { hostName: "alpha", dispatcher, visitors, meter, log, audit, now, migrations, eventLog };
-  const changes = new Changes();
+  const { changes } = eventLog;
   const followChanges = (listener: () => void): void => void changes.onChange(listener);
   const server = new HttpServer({ ...parts, followChanges, noteChange: () => changes.note() }, { host: "127.0.0.1", port: 0, names: [], tls: undefined, ...options });
   const end = async (): Promise<void> => {
