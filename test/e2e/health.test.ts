@@ -1,17 +1,49 @@
-/** Tests with real daemons that a host reports the problems of another host's VM. */
+/** Tests with real daemons that a host reports the problems of another host's VM, and tells of them. */
 
-import { mkdir, writeFile } from "node:fs/promises";
+import { mkdir, rm, writeFile } from "node:fs/promises";
 import { join } from "node:path";
-import { afterEach, expect, test } from "vitest";
+import { afterAll, beforeAll, expect, test } from "vitest";
 import type { Want } from "../../node/contract/api.ts";
 import { Cluster } from "../../testnet/harness/cluster.ts";
-import { createDomain, refusal, sojourn, sojournJson } from "./hosts.ts";
+import { createDomain, installNotify, refusal, sendPoints, sojourn, sojournJson } from "./hosts.ts";
 
 let cluster: Cluster;
-afterEach(() => cluster?.stop());
+beforeAll(async () => {
+  cluster = await Cluster.start({ names: ["alpha", "beta", "gamma", "delta", "epsilon"] });
+});
+afterAll(() => cluster?.stop());
+
+test("of five hosts, a killed one gives one message within 30 s, and its return one more", async () => {
+  const [delta, epsilon] = [cluster.host("delta"), cluster.host("epsilon")];
+  await createDomain(epsilon, "db", { workload: "idle", fillBytes: 2 ** 20 });
+  await epsilon.call("protect", { domain: "db", host: "delta", everyMs: 3_600_000 });
+  await sendPoints(epsilon, "db");
+  expect(await sojourn(delta, "doctor", "--notify")).toMatchObject({
+    code: 1,
+    stdout: expect.stringContaining("does not exist"),
+  });
+  const told = await installNotify(cluster.hosts);
+  expect(await sojourn(delta, "doctor", "--notify")).toMatchObject({ code: 0 });
+  const [tested, silent, back] = [
+    "delta test",
+    expect.stringMatching(/ appeared HOST_SILENT epsilon$/),
+    expect.stringMatching(/ ended HOST_SILENT epsilon$/),
+  ];
+
+  await epsilon.kill9();
+  await expect.poll(told, { timeout: 30_000 }).toEqual([tested, silent]);
+  await epsilon.start();
+  await expect.poll(told, { timeout: 90_000 }).toEqual([tested, silent, back]);
+  // No host still wants to send a message of its own.
+  for (const host of cluster.hosts) {
+    const isBusy = async () => (await host.call("notices", {})).some((row) => row.isOpen || row.isClaimed);
+    await expect.poll(isBusy).toBe(false);
+  }
+  expect(await told()).toEqual([tested, silent, back]);
+  for (const { dataDir } of cluster.hosts) await rm(join(dataDir, "hooks", "notify"));
+});
 
 test("a host without the VM or its replica reports a failed migration, and a replica whose points fail", async () => {
-  cluster = await Cluster.start({ names: ["alpha", "beta", "gamma"] });
   const [alpha, beta, gamma] = [cluster.host("alpha"), cluster.host("beta"), cluster.host("gamma")];
   const problems = async (wanted: string): Promise<Want[]> =>
     (await gamma.call("status", {})).wants.filter(({ code }) => code === wanted);
