@@ -29,6 +29,8 @@ import { apiHandlers } from "./api/methods.ts";
 import { BusyRestarts } from "./api/migrations/busy-restarts.ts";
 import { MigrationBook } from "./api/migrations/migration-book.ts";
 import { domainElsewhere } from "./api/names.ts";
+import { hostNotifier } from "./api/notify/host-notifier.ts";
+import type { Notifier } from "./api/notify/notifier.ts";
 import { ControlServer } from "./api/server.ts";
 import { SingleCopyDomains } from "./api/status/single-copy-domains.ts";
 import type { NodeConfig } from "./config/config.ts";
@@ -159,7 +161,11 @@ async function openHost(config: NodeConfig): Promise<Host> {
   const clock = new ClusterClock(systemClock);
   const cluster = await HostCluster.load({ ...names, identity, clock, log, audit });
   const file = new TokenFile(tokenFile(dataDir), log);
-  const visitors = new Visitors({ file, sessionFile: new SessionFile(paths.sessions, log), clock: systemClock });
+  const visitors = new Visitors({
+    file,
+    sessionFile: new SessionFile(paths.sessions, log),
+    clock: systemClock,
+  });
   const events = new EventFile(paths.events, log);
   const [past, singleCopy] = [await events.load(), new SingleCopyDomains(paths.singleCopy, log)];
   const stopped = Promise.withResolvers<void>();
@@ -199,7 +205,15 @@ function buildDeps(host: Host): DaemonDeps {
   const now = clock.wallMs;
   const migrations = new MigrationBook(now);
   const known = { hostName: names.hostName, past, custody: (domain: string) => recovery.custody(domain) };
-  const eventLog = new EventLog({ ...known, peers, placements, membership, migrations, now, changes: host.changes });
+  const eventLog = new EventLog({
+    ...known,
+    peers,
+    placements,
+    membership,
+    migrations,
+    now,
+    changes: host.changes,
+  });
   events.follow(eventLog);
   network.onAddresses(() => tellAddresses(cluster, gossip));
   const links = buildLinks(host, gossip);
@@ -391,11 +405,13 @@ function buildApi(host: Host, built: DaemonDeps, { usableKinds, doubts }: Known)
     httpTaken: () => http.takenAddress,
     dataRestarts: () => data.restarts,
     dataDownMs: () => data.downMs,
-    doubts: async () => [...doubts, ...(await doubtsOfHooks(config)), ...(await doubtsOfPrograms(config))],
+    notifier: () => notifier,
+    doubts: async () => [...doubts, ...notifier.doubts(), ...(await doubtsOfHooks(config)), ...(await doubtsOfPrograms(config))],
     checkKernels: (domain) => refuseOpenKernels(config, domain),
     stop: () => stopped.resolve(),
   };
   const handlers = apiHandlers(deps);
+  const notifier: Notifier = hostNotifier(deps, config, handlers);
   const audit = auditOf(host, eventLog);
   const socket = new ControlServer({ handlers, log, audit }, { socketPath: config.api.socketPath });
   const dispatcher = new Dispatcher({ handlers, log, audit });
@@ -426,6 +442,7 @@ function buildApi(host: Host, built: DaemonDeps, { usableKinds, doubts }: Known)
       await restarts.start();
       await socket.start();
       built.maintain.start(work);
+      notifier.wake();
       await http.start({
         handlers,
         audit,
@@ -440,7 +457,7 @@ function buildApi(host: Host, built: DaemonDeps, { usableKinds, doubts }: Known)
       });
     },
     stop: async () => {
-      await built.maintain.stop();
+      await Promise.all([notifier.stop(), built.maintain.stop()]);
       restarts.stop();
       commands.stop();
       taker.stop();
@@ -581,9 +598,11 @@ async function openMetadata(
   const reserve = new SpaceReserve(folder, file);
   // Check before opening, to leave the lock to a running repair.
   await refuseUnfinishedRepair(paths.dataDir);
-  const metadata = await LevelMetadata.open({ folder, reserve, onWritten: () => changes.note() }).catch((error: unknown) => {
-    throw nodeErrorOf(error);
-  });
+  const metadata = await LevelMetadata.open({ folder, reserve, onWritten: () => changes.note() }).catch(
+    (error: unknown) => {
+      throw nodeErrorOf(error);
+    },
+  );
   // A repair may have begun just before this process took the lock.
   await refuseUnfinishedRepair(paths.dataDir).catch(async (error: unknown) => {
     await metadata.close();

@@ -203,7 +203,15 @@ export class Notices<Entry> {
 
 function noticeOf<Entry>(stored: StoredNotice<Entry>): Notice<Entry> {
   const seenAtMs = stored.owedAtMs ?? 0;
-  return { ...stored, isPresent: false, seenAtMs, detailsSeenAtMs: new Map(), muted: [], askAtMs: 0, failures: 0 };
+  return {
+    ...stored,
+    isPresent: false,
+    seenAtMs,
+    detailsSeenAtMs: new Map(),
+    muted: [],
+    askAtMs: 0,
+    failures: 0,
+  };
 }
 
 function see<Entry>(notice: Notice<Entry>, problem: Problem<Entry>, nowMs: number): void {
@@ -213,7 +221,10 @@ function see<Entry>(notice: Notice<Entry>, problem: Problem<Entry>, nowMs: numbe
   if (!notice.isPresent && last?.event === "appeared") notice.mayBeEnded = true;
   Object.assign(notice, { problem, isPresent: true, seenAtMs: nowMs, absentSinceMs: undefined });
   forgetOldDetails(notice, nowMs);
-  if (!hasNews(notice)) return settle(notice);
+  if (!hasNews(notice)) {
+    settle(notice);
+    return;
+  }
   notice.dueAtMs = Math.min(notice.dueAtMs ?? Number.POSITIVE_INFINITY, nowMs + problem.delayMs);
   if (nowMs >= notice.dueAtMs || notice.owedAtMs !== undefined) notice.owedAtMs = nowMs;
 }
@@ -238,7 +249,8 @@ function learn(notice: Notice<unknown>, rows: readonly NoticeRow[], nowMs: numbe
   all.sort((a, b) => a.atMs - b.atMs);
   const sinceEnd = all.slice(all.findLastIndex(({ event }) => event === "ended") + 1);
   const newest = all.at(-1);
-  if (newest !== undefined) notice.last = { ...newest, details: [...new Set(sinceEnd.flatMap(({ details }) => details))] };
+  if (newest !== undefined)
+    notice.last = { ...newest, details: [...new Set(sinceEnd.flatMap(({ details }) => details))] };
   notice.muted = rows.flatMap(({ muted = [] }) => muted);
   const isToldWhole = newest?.event === "ended" && !notice.isPresent && newest.atMs > notice.seenAtMs;
   notice.mayBeEnded = false;

@@ -16,6 +16,7 @@ export function formerNames(hosts: readonly MemberRow[]): ReadonlySet<string> {
 /** Returns the names of the hosts whose copies would save no VM now: the former hosts, and those that are down. */
 export function unusableNames(hosts: readonly MemberRow[]): ReadonlySet<string> {
   const names = new Set(hosts.map(({ hostName }) => hostName));
-  for (const { state, hostName } of hosts) if (state === "alive" || state === "suspect") names.delete(hostName);
+  for (const { state, hostName } of hosts)
+    if (state === "alive" || state === "suspect") names.delete(hostName);
   return names;
 }

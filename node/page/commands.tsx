@@ -100,7 +100,12 @@ export function Dialog() {
     >
       {asked && (
         // The browser checks the form's fields before it submits them.
-        <form onSubmit={(event) => { event.preventDefault(); void run(); }}>
+        <form
+          onSubmit={(event) => {
+            event.preventDefault();
+            void run();
+          }}
+        >
           <h2 id="question">{asked.title}</h2>
           {asked.text}
           {asked.command && <code class="command">{asked.command}</code>}
@@ -279,7 +284,9 @@ export function AcknowledgeButton({ name, refusal }: { name: string; refusal: st
     no: "Not now",
     run: () => ask<Answer>(`/domains/${part(name)}/acknowledge`, { method: "POST", body: {} }),
   });
-  return <AskingButton label="Acknowledge" about={`the notice about ${name}`} isSmall {...{ refusal, asks }} />;
+  return (
+    <AskingButton label="Acknowledge" about={`the notice about ${name}`} isSmall {...{ refusal, asks }} />
+  );
 }
 
 type PowerProps = { domain: Moved; isOn: boolean; refusal?: string | undefined };

@@ -129,7 +129,8 @@ function Facts({ domain, isHere }: { domain: DomainDetail; isHere: boolean }) {
   // On another host, these are the files of its own copy.
   const vbdFiles = isHere ? domain.vbdFiles : undefined;
   const copies = replicas.map((copy) => `${nounOf(copy)} on ${copy.hostName}`).join(", ");
-  const hasReplica = replicas.some(({ kind }) => kind !== "left-over") || (domain.protection?.length ?? 0) > 0;
+  const hasReplica =
+    replicas.some(({ kind }) => kind !== "left-over") || (domain.protection?.length ?? 0) > 0;
   return (
     <div>
       <h2>What it is</h2>
@@ -154,12 +155,12 @@ function Facts({ domain, isHere }: { domain: DomainDetail; isHere: boolean }) {
         <dt>Replicas</dt>
         <dd>
           {hasReplica ? (
- copies || "none is complete yet"
+            copies || "none is complete yet"
           ) : (
             <>
               {isCopyPutAway ? "none, as is meant" : <span class="warn">none on a second host</span>}{" "}
               <CopyHintButton name={domainName} isShown={isCopyPutAway !== true} />{" "}
-<span class="quiet">{copies}</span>
+              <span class="quiet">{copies}</span>
             </>
           )}
         </dd>

@@ -115,11 +115,18 @@ function WayQuestion({ way, others, domains, hostName }: WayQuestionProps) {
 }
 
 /** Says that a host is in maintenance, and offers to end that, unless a rolling maintenance will. */
-export function InMaintenance({ host: { hostName, maintenance }, running }: { host: MemberRow; running: number }) {
+export function InMaintenance({
+  host: { hostName, maintenance },
+  running,
+}: {
+  host: MemberRow;
+  running: number;
+}) {
   if (maintenance === undefined) return null;
   return (
     <p>
-      It is in maintenance, and is chosen for no VM. {running === 0 ? "No VM runs on it." : <b class="warn">It still runs {count(running, "VM")}.</b>}{" "}
+      It is in maintenance, and is chosen for no VM.{" "}
+      {running === 0 ? "No VM runs on it." : <b class="warn">It still runs {count(running, "VM")}.</b>}{" "}
       {maintenance.run === undefined && (
         <AskingButton
           label="End maintenance"

@@ -18,7 +18,11 @@ export function found(name: string): boolean {
 }
 
 export function NothingFound({ what }: { what: string }) {
-  return <p class="quiet">No {what} matches “{wanted.value.trim()}”.</p>;
+  return (
+    <p class="quiet">
+      No {what} matches “{wanted.value.trim()}”.
+    </p>
+  );
 }
 
 /** The other views have no list to search, so typing leaves them for the overview. */

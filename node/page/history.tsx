@@ -38,8 +38,15 @@ function Events({ lines }: { lines: readonly Line[] }) {
 }
 
 /** `migrations`: the ids of those that this host can show. It forgets those of other hosts when it restarts. */
-function Subject({ line: { domain, migration, host }, migrations }: { line: Line; migrations: ReadonlySet<string> }) {
-  if (migration !== undefined && migrations.has(migration)) return <a href={linkTo("migrations", migration)}>{domain ?? "figures"}</a>;
+function Subject({
+  line: { domain, migration, host },
+  migrations,
+}: {
+  line: Line;
+  migrations: ReadonlySet<string>;
+}) {
+  if (migration !== undefined && migrations.has(migration))
+    return <a href={linkTo("migrations", migration)}>{domain ?? "figures"}</a>;
   if (domain !== undefined) return <a href={linkTo("domains", domain)}>{domain}</a>;
   return host === undefined ? null : <a href={linkTo("hosts", host)}>{host}</a>;
 }

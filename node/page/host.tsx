@@ -39,7 +39,9 @@ export function Host({ name }: { name: string }) {
               : `Has ${count(ifItDied.length, "VM")}, and keeps copies of ${count(copies.length, "other VM")}. ${host.self ? "It answers you." : `Heard ${ago(ageSeconds)}.`}`}
           </p>
         </div>
-        {!silent && (running > 0 || host.maintenance === undefined) && <Drain host={host} domains={running} />}
+        {!silent && (running > 0 || host.maintenance === undefined) && (
+          <Drain host={host} domains={running} />
+        )}
       </div>
       {!silent && <InMaintenance host={host} running={running} />}
       <LastDrain host={host} />

@@ -68,7 +68,9 @@ export function Migration({ id }: { id: string }) {
         <CancelButton migration={migration} />
       </div>
       <Phases migration={migration} />
-      {state === "running" && progress && !migration.unheardSince && <Figures progress={progress} toName={toName} />}
+      {state === "running" && progress && !migration.unheardSince && (
+        <Figures progress={progress} toName={toName} />
+      )}
       {samples.length > 1 && <Chart samples={samples} />}
       <div class="columns">
         <Passes passes={report?.passes ?? progress?.passes ?? []} />

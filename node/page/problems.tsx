@@ -58,8 +58,12 @@ function Act({ want: { code, domain, host } }: { want: Want }) {
   return (
     <div class="act">
       {domain !== undefined && code === "COPY_MISSING" && <CopyHintButton name={domain} isShown />}
-      {domain !== undefined && code === "DOMAIN_RESTARTED" && <AcknowledgeButton name={domain} refusal={undefined} />}
-      {domain !== undefined && code === "MIGRATION_FAILED" && <AcknowledgeFailure name={domain} host={host} />}
+      {domain !== undefined && code === "DOMAIN_RESTARTED" && (
+        <AcknowledgeButton name={domain} refusal={undefined} />
+      )}
+      {domain !== undefined && code === "MIGRATION_FAILED" && (
+        <AcknowledgeFailure name={domain} host={host} />
+      )}
       {domain === undefined ? (
         <a href={linkTo("hosts", host)}>Look at {host}</a>
       ) : (

@@ -341,7 +341,8 @@ function FailoverButton({ domain: { id, name, restart, protection = [] }, refusa
             <p>
               It then boots from its last recovery point on another host, after about 30 s. That takes three
               hosts. If its host is cut off from both others for 12 s, {name} is suspended.
-{protection.length === 0 && ` This also begins to replicate ${name}, which copies its disks to another host.`}
+              {protection.length === 0 &&
+                ` This also begins to replicate ${name}, which copies its disks to another host.`}
             </p>
           ),
           command: commandLine`sojourn protect ${name} --failover`,

@@ -57,7 +57,8 @@ export async function signIn(): Promise<void> {
 /** Forgets a token that the daemon has refused, unless the tab has another one by now. */
 export function signedOut(token: string): void {
   if (session.peek()?.token !== token) return;
-  refusal.value = "The session has ended: it was not used for an hour, was twelve hours old, or was signed out on the host.";
+  refusal.value =
+    "The session has ended: it was not used for an hour, was twelve hours old, or was signed out on the host.";
   sessionStorage.removeItem(KEY);
   session.value = null;
 }

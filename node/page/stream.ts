@@ -55,7 +55,10 @@ async function follow(): Promise<void> {
   expectMore();
   try {
     const headers = { authorization: `Bearer ${token}` };
-    const answer = await fetch("/api/v1/events/stream", { headers, signal: AbortSignal.any([ours.signal, broken.signal]) });
+    const answer = await fetch("/api/v1/events/stream", {
+      headers,
+      signal: AbortSignal.any([ours.signal, broken.signal]),
+    });
     if (answer.status === 401) signedOut(token);
     if (!answer.ok || answer.body === null) return;
     isStreaming.value = true;

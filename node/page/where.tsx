@@ -4,7 +4,7 @@
  */
 
 import type { DomainRow, MemberRow, Migration, ReplicaSummary } from "../contract/api.ts";
-import { unusableNames, isFormer } from "../contract/former-hosts.ts";
+import { isFormer, unusableNames } from "../contract/former-hosts.ts";
 import type { List } from "./client.ts";
 import { found, NothingFound } from "./find.tsx";
 import { Bar, Mark } from "./marks.tsx";
@@ -42,8 +42,8 @@ export function Where({ domains, hosts, moves }: WhereProps) {
       <p class="quiet short">
         <Mark name="runs" />
         runs there. <Mark name="off" />
-is off. <Mark name="copy" />
-has a copy. A figure: a copy that is so far behind.
+        is off. <Mark name="copy" />
+        has a copy. A figure: a copy that is so far behind.
       </p>
     </>
   );

@@ -157,7 +157,9 @@ export class LevelMetadata extends StoredMetadata {
    * METADATA_RECORDS_DROPPED, METADATA_FULL, METADATA_UNAVAILABLE, METADATA_FOREIGN, METADATA_SCHEMA_NEWER; then the
    * folder is closed and unchanged.
    */
-  static async open(options: SchemaOptions & { reserve?: Reserve; onWritten?(): void }): Promise<LevelMetadata> {
+  static async open(
+    options: SchemaOptions & { reserve?: Reserve; onWritten?(): void },
+  ): Promise<LevelMetadata> {
     const store = await LevelStore.open(options.folder, options.reserve);
     store.onWritten = options.onWritten;
     try {

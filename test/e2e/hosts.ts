@@ -3,10 +3,10 @@
  * host's data folder.
  */
 
-import { mkdir, readFile, writeFile } from "node:fs/promises";
-import { join } from "node:path";
 import { createHash } from "node:crypto";
 import { readFileSync } from "node:fs";
+import { mkdir, readFile, writeFile } from "node:fs/promises";
+import { join } from "node:path";
 import { expect } from "vitest";
 import type { ApiErrorBody, DomainDetail, VerifyReport } from "../../node/contract/api.ts";
 import { fencingFolder } from "../../node/data/leases/fencing-launch.ts";

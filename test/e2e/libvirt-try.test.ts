@@ -42,7 +42,11 @@ test.skipIf(LACK !== undefined)(
     onTestFinished(() => rm(folder, { recursive: true, force: true }));
     const libvirt = await LibvirtHosts.start(["alpha", "beta"]);
     onTestFinished(() => libvirt.stop());
-    const cluster = await Cluster.start({ names: ["alpha", "beta"], place: (name) => libvirt.place(name), http: "127.0.0.1:0" });
+    const cluster = await Cluster.start({
+      names: ["alpha", "beta"],
+      place: (name) => libvirt.place(name),
+      http: "127.0.0.1:0",
+    });
     onTestFinished(() => cluster.stop());
     const [alpha, beta] = [cluster.host("alpha"), cluster.host("beta")];
     for (const { name, dataDir } of cluster.hosts) {
@@ -87,7 +91,10 @@ test.skipIf(LACK !== undefined)(
       ["start", "running", "The only VM runs"],
     ] as const) {
       await libvirt.virsh("alpha", command, "vm");
-      await until(`vm is ${state}`, async () => (await alpha.call("show", { domain: "vm" })).state === state || undefined);
+      await until(
+        `vm is ${state}`,
+        async () => (await alpha.call("show", { domain: "vm" })).state === state || undefined,
+      );
       await allShow(tabs, text);
     }
     await visitors.closeTabs();

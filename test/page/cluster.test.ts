@@ -169,7 +169,9 @@ describe.skipIf(LACKING !== undefined)(`the page of a cluster${LACKING ? ` (lack
       const held = await lis!.call("points", { domain: "db" });
       await allShow(tabs, `point ${held.find(({ hostName }) => hostName === "ams")!.point!.name},`);
     }
-    expect(await sojourn(lis!, "backup", "db", "--to", join(cluster.folder, "db"))).toMatchObject({ code: 0 });
+    expect(await sojourn(lis!, "backup", "db", "--to", join(cluster.folder, "db"))).toMatchObject({
+      code: 0,
+    });
     await allShow(tabs, "made on lis");
 
     const { page } = tabs[1]!;
@@ -222,9 +224,9 @@ describe.skipIf(LACKING !== undefined)(`the page of a cluster${LACKING ? ` (lack
     const rowOf = (tab: Tab) => tab.page.getByRole("row", { name: /^web/ });
     await rowOf(onAms).getByText(/ran/).waitFor();
     await rowOf(onBer).getByText("runs", { exact: true }).waitFor();
-    await expect.poll(told, { timeout: 60_000 }).toEqual(
-      expect.arrayContaining(["ams appeared HOST_SILENT ber", "ber appeared HOST_SILENT ams"]),
-    );
+    await expect
+      .poll(told, { timeout: 60_000 })
+      .toEqual(expect.arrayContaining(["ams appeared HOST_SILENT ber", "ber appeared HOST_SILENT ams"]));
 
     await ams!.kill9();
     await page.getByText(/ams has not answered since/).waitFor();

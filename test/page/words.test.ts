@@ -40,7 +40,11 @@ test("a migration never says that a VM runs, nor how far it is while its source 
 
 test("a remedy names the page's control in place of an option", () => {
   expect(inPageWords("Add --accept-outage.")).toBe("Tick “Accept outages”.");
-  expect(inPageWords("bring a.b up, or add --without a.b.")).toBe("bring a.b up, or type a.b into “Leave out”.");
-  expect(inPageWords("`sojourn status --acknowledge web` ends this notice")).toBe("“Acknowledge” ends this notice");
+  expect(inPageWords("bring a.b up, or add --without a.b.")).toBe(
+    "bring a.b up, or type a.b into “Leave out”.",
+  );
+  expect(inPageWords("`sojourn status --acknowledge web` ends this notice")).toBe(
+    "“Acknowledge” ends this notice",
+  );
   expect(inPageWords("`sojourn status --acknowledge web` on beta ends this notice")).toContain("sojourn");
 });

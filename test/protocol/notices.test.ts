@@ -149,16 +149,19 @@ seeds("a host that was down during an end tells the problem's return", ({ hosts,
   expect(told).toEqual(["appeared p", "ended p", "appeared p"]);
 });
 
-seeds("each side of a partition tells, and the end is told once", ({ hosts, problems, told, tellers, pass }) => {
-  for (const host of hosts.slice(3)) host.side = 1;
-  problems.set("p", []);
-  pass(MINUTE);
-  expect(tellers.map((id) => id < "h3").sort()).toEqual([false, true]);
-  for (const host of hosts) host.side = 0;
-  problems.clear();
-  pass(3 * MINUTE);
-  expect(told).toEqual(["appeared p", "appeared p", "ended p"]);
-});
+seeds(
+  "each side of a partition tells, and the end is told once",
+  ({ hosts, problems, told, tellers, pass }) => {
+    for (const host of hosts.slice(3)) host.side = 1;
+    problems.set("p", []);
+    pass(MINUTE);
+    expect(tellers.map((id) => id < "h3").sort()).toEqual([false, true]);
+    for (const host of hosts) host.side = 0;
+    problems.clear();
+    pass(3 * MINUTE);
+    expect(told).toEqual(["appeared p", "appeared p", "ended p"]);
+  },
+);
 
 seeds("restarts tell nothing anew", ({ hosts, problems, told, pass }) => {
   problems.set("p", ["vm web"]);

@@ -63,7 +63,12 @@ function lossOf(row: DomainRow, lostHosts: ReadonlySet<string>): HostDetail["ifI
     .filter((replica) => !lostHosts.has(replica.hostName))
     .toSorted((a, b) => b.generation - a.generation || ageOf(a) - ageOf(b));
   const next = row.restart?.takesOver;
-  const lost = { domain: id, name, state, ...(next !== undefined && !lostHosts.has(next) && { restartsOn: next }) };
+  const lost = {
+    domain: id,
+    name,
+    state,
+    ...(next !== undefined && !lostHosts.has(next) && { restartsOn: next }),
+  };
   if (newest === undefined) return lost;
   const { generation, dirtyBlocks, ageSeconds } = newest;
   return {

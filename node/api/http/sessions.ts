@@ -37,7 +37,10 @@ export class Sessions {
   readonly #file: SessionFile | undefined;
   #savedAtMs = Number.NEGATIVE_INFINITY;
 
-  constructor({ clock, file }: { clock: Clock; file: SessionFile | undefined }, onEnd: (tokenHash: string) => void) {
+  constructor(
+    { clock, file }: { clock: Clock; file: SessionFile | undefined },
+    onEnd: (tokenHash: string) => void,
+  ) {
     this.#clock = clock;
     this.#file = file;
     this.#onEnd = onEnd;
@@ -46,7 +49,11 @@ export class Sessions {
     for (const { tokenHash, beganAtMs, usedAtMs, ...session } of file?.read() ?? []) {
       // If the host's clock was set back, the session's age is not known.
       if (usedAtMs > wallMs) continue;
-      this.#sessions.set(tokenHash, { ...session, beganAtMs: beganAtMs + offsetMs, usedAtMs: usedAtMs + offsetMs });
+      this.#sessions.set(tokenHash, {
+        ...session,
+        beganAtMs: beganAtMs + offsetMs,
+        usedAtMs: usedAtMs + offsetMs,
+      });
     }
   }
 

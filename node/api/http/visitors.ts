@@ -5,6 +5,7 @@
 
 import type { BrowserSession } from "../../contract/api.ts";
 import type { Clock } from "../../system/clock.ts";
+import type { SessionFile } from "./session-file.ts";
 import {
   type EndedSession,
   hashOf,
@@ -14,7 +15,6 @@ import {
   secret,
   type Visitor,
 } from "./sessions.ts";
-import type { SessionFile } from "./session-file.ts";
 import type { TokenFile, TokenRecord } from "./token-file.ts";
 
 /** A token's last use is stored at most once in this time, because each change writes the file. */
@@ -35,7 +35,7 @@ export class Visitors {
   #wrong = { secondMs: Number.NEGATIVE_INFINITY, count: 0 };
 
   constructor({ file, sessionFile, clock }: { file: TokenFile; sessionFile?: SessionFile; clock: Clock }) {
- this.#sessionFile = sessionFile;
+    this.#sessionFile = sessionFile;
     this.#file = file;
     this.#clock = clock;
     this.#sessions = new Sessions({ clock, file: sessionFile }, (tokenHash) => this.#ended(tokenHash));

@@ -34,7 +34,9 @@ export function mutedRow(names: readonly string[]): NoticeRow {
 
 /** A VM's problem stays the same when the VM moves. An entry that lists VMs stays the same when the list changes. */
 function keyOf({ code, domain, domains, host }: Pick<Want, "code" | "domain" | "domains" | "host">): string {
-  return domain !== undefined && domains === undefined ? `${code} vm ${domain}` : `${code} host ${host ?? ""}`;
+  return domain !== undefined && domains === undefined
+    ? `${code} vm ${domain}`
+    : `${code} host ${host ?? ""}`;
 }
 
 function detailsOf({ isUrgent, host = "", domains = [] }: Want, index: number): string[] {

@@ -42,7 +42,10 @@ export class HostMaintain {
   }
 
   /** Call this before the network starts. `onRecord` is called when the record of a run changes. */
-  serve(objectionsTo: (host: string) => Promise<readonly Objection[]>, onRecord: () => void = () => undefined): Promise<void> {
+  serve(
+    objectionsTo: (host: string) => Promise<readonly Objection[]>,
+    onRecord: () => void = () => undefined,
+  ): Promise<void> {
     const onChange = (): void => {
       this.#driver?.wake();
       onRecord();

@@ -19,51 +19,55 @@ const OUTPUT_CHARS_MAX = 4096;
 const LAST_OUTPUT_MS = 200;
 
 /** Waits for the hook's end. Kills the hook when its time is over, or `signal` is aborted. Never rejects. */
-export async function runHook<Facts extends { hook: string }>(path: string, facts: Facts, { timeoutMs, env, signal }: HookRun): Promise<HookEnd> {
-    const { promise, resolve } = Promise.withResolvers<HookEnd>();
-    let output = "";
-    let isLate = false;
-    let child: Child;
-    try {
-      child = await startChild(path, [], {
-        // Give the hook its own process group, so that a timeout also ends the processes that the hook has started.
-        detached: true,
-        cwd: "/",
-        env: { ...env, PATH: process.env.PATH ?? "", SOJOURN_HOOK: facts.hook },
-        stdio: ["pipe", "pipe", "pipe"],
-        // The systemd unit may set another mask for hooks.
-        umask: process.env.SOJOURN_HOOK_UMASK,
-      });
-    } catch (error) {
-      return { output, reason: await whyNotBegun(path, error) };
-    }
-    const timer = setTimeout(() => {
-      isLate = true;
-      killGroup(child.pid);
-    }, timeoutMs);
-    const kill = (): void => killGroup(child.pid);
-    signal?.addEventListener("abort", kill);
-    const settle = (reason: string | undefined): void => {
-      resolve({ output: output.trim(), ...(reason !== undefined && { reason }) });
-    };
-    for (const stream of [child.stdout!, child.stderr!]) {
-      stream.setEncoding("utf8").on("data", (text: string) => {
-        output = (output + text).slice(0, OUTPUT_CHARS_MAX);
-      });
-    }
-    child.once("exit", async (code, endedBy) => {
-      clearTimeout(timer);
- signal?.removeEventListener("abort", kill);
-      await lastOutputOf(child);
-      if (isLate) settle(`it did not end within ${timeoutMs} ms`);
-      else if (code === null) settle(`it ended with ${endedBy}`);
-      else settle(code === 0 ? undefined : await whyEnded(path, code));
+export async function runHook<Facts extends { hook: string }>(
+  path: string,
+  facts: Facts,
+  { timeoutMs, env, signal }: HookRun,
+): Promise<HookEnd> {
+  const { promise, resolve } = Promise.withResolvers<HookEnd>();
+  let output = "";
+  let isLate = false;
+  let child: Child;
+  try {
+    child = await startChild(path, [], {
+      // Give the hook its own process group, so that a timeout also ends the processes that the hook has started.
+      detached: true,
+      cwd: "/",
+      env: { ...env, PATH: process.env.PATH ?? "", SOJOURN_HOOK: facts.hook },
+      stdio: ["pipe", "pipe", "pipe"],
+      // The systemd unit may set another mask for hooks.
+      umask: process.env.SOJOURN_HOOK_UMASK,
     });
-    // Ignore the error: a hook need not read its stdin.
-    child.stdin!.on("error", () => {});
-    child.stdin!.end(`${escapedJson(facts)}\n`);
-    return promise;
+  } catch (error) {
+    return { output, reason: await whyNotBegun(path, error) };
   }
+  const timer = setTimeout(() => {
+    isLate = true;
+    killGroup(child.pid);
+  }, timeoutMs);
+  const kill = (): void => killGroup(child.pid);
+  signal?.addEventListener("abort", kill);
+  const settle = (reason: string | undefined): void => {
+    resolve({ output: output.trim(), ...(reason !== undefined && { reason }) });
+  };
+  for (const stream of [child.stdout!, child.stderr!]) {
+    stream.setEncoding("utf8").on("data", (text: string) => {
+      output = (output + text).slice(0, OUTPUT_CHARS_MAX);
+    });
+  }
+  child.once("exit", async (code, endedBy) => {
+    clearTimeout(timer);
+    signal?.removeEventListener("abort", kill);
+    await lastOutputOf(child);
+    if (isLate) settle(`it did not end within ${timeoutMs} ms`);
+    else if (code === null) settle(`it ended with ${endedBy}`);
+    else settle(code === 0 ? undefined : await whyEnded(path, code));
+  });
+  // Ignore the error: a hook need not read its stdin.
+  child.stdin!.on("error", () => {});
+  child.stdin!.end(`${escapedJson(facts)}\n`);
+  return promise;
+}
 
 /**
  * Waits for the output of a hook that has just ended. Pipes that stay open are still read afterwards, because closing

@@ -7,7 +7,6 @@ import { generateKeyPair } from "@libp2p/crypto/keys";
 import { peerIdFromPrivateKey } from "@libp2p/peer-id";
 import type { ApiDeps } from "../../../node/api/deps.ts";
 import { EventLog } from "../../../node/api/events/event-log.ts";
-import { Changes } from "../../../node/api/events/changes.ts";
 import { apiHandlers } from "../../../node/api/methods.ts";
 import { MigrationBook } from "../../../node/api/migrations/migration-book.ts";
 import type { ApiHandlers } from "../../../node/contract/api.ts";
@@ -98,7 +97,6 @@ export async function crowdHandlers(all: GossipHosts, { hosts, domainsEach }: Cr
     singleCopy: { has: () => false },
     hypervisors: async () => [],
     doubts: async () => [],
-    eventLog: { changes: new Changes() },
     httpUrl: () => undefined,
     httpTaken: () => undefined,
     clock: new ClusterClock(systemClock),

@@ -97,7 +97,10 @@ test("a session lasts its hour through restarts, and one that was ended stays en
   const restartAfter = async (minutes: number): Promise<void> => {
     await visitors?.idle();
     wallMs += minutes * 60_000;
-    const [file, sessionFile] = [new TokenFile(join(folder, "tokens.json"), NO_LOG), new SessionFile(path, NO_LOG)];
+    const [file, sessionFile] = [
+      new TokenFile(join(folder, "tokens.json"), NO_LOG),
+      new SessionFile(path, NO_LOG),
+    ];
     visitors = new Visitors({ file, sessionFile, clock: { nowMs: () => 5, wallMs: () => wallMs } });
   };
   await restartAfter(0);

@@ -71,7 +71,11 @@ export async function startTestHttp(
   };
   const audit = new AuditLog({ folder: join(folder, "audit"), log });
   await audit.open();
-  const dispatcher = new Dispatcher({ handlers: handlersOf({ members: () => [], hosts: () => [], ...handlers }), log, audit });
+  const dispatcher = new Dispatcher({
+    handlers: handlersOf({ members: () => [], hosts: () => [], ...handlers }),
+    log,
+    audit,
+  });
   const migrations = new MigrationBook(now);
   const members = new Set<(change: MembershipChange) => void>();
   const listen = (): (() => void) => () => undefined;
@@ -94,7 +98,10 @@ export async function startTestHttp(
   const parts = { hostName: "alpha", dispatcher, visitors, meter, log, audit, now, migrations, eventLog };
   const { changes } = eventLog;
   const followChanges = (listener: () => void): void => void changes.onChange(listener);
-  const server = new HttpServer({ ...parts, followChanges, noteChange: () => changes.note() }, { host: "127.0.0.1", port: 0, names: [], tls: undefined, ...options });
+  const server = new HttpServer(
+    { ...parts, followChanges, noteChange: () => changes.note() },
+    { host: "127.0.0.1", port: 0, names: [], tls: undefined, ...options },
+  );
   const end = async (): Promise<void> => {
     await server.stop();
     await visitors.idle();

@@ -37,7 +37,13 @@ function told(): string[] {
 }
 
 function host(timeoutMs?: number) {
-  const state = { wants: [] as Want[], unheard: [] as string[], muted: [] as string[], reads: 0, nowMs: 1e12 };
+  const state = {
+    wants: [] as Want[],
+    unheard: [] as string[],
+    muted: [] as string[],
+    reads: 0,
+    nowMs: 1e12,
+  };
   const start = () =>
     new Notifier(
       {
@@ -191,7 +197,12 @@ test("the manual's webhook posts the entry as JSON, and fails if the server does
   await writeFile(join(folder, ".webhook"), `url = "http://127.0.0.1:${port}/hooks/SECRET"\n`);
   const entry = oddEntry();
   expect(await hookOf().run({ event: "appeared", entry })).toBeUndefined();
-  const body = { event: "appeared", entry, hostName: "alpha", text: expect.stringMatching(/^Urgent: "größe"/) };
+  const body = {
+    event: "appeared",
+    entry,
+    hostName: "alpha",
+    text: expect.stringMatching(/^Urgent: "größe"/),
+  };
   expect(posts).toMatchObject([{ type: "application/json", body }]);
   expect(existsSync(join(folder, "run"))).toBe(false);
   expect(await hookOf().run({ event: "test" })).toContain("503");
