@@ -61,7 +61,8 @@ export function Host({ name }: { name: string }) {
 }
 
 function Drain({ host: { hostName, self }, domains }: { host: HostDetail; domains: number }) {
-  const members = useResource<List<MemberRow>>("/hosts?limit=1000").value?.items ?? [];
+  const members = useResource<List<MemberRow>>("/hosts?limit=1000").value?.items;
+  if (members === undefined) return null;
   const others = members.filter((each) => each.hostName !== hostName && each.state === "alive");
   return (
     <DrainButton {...{ hostName, domains }} isSelf={self} others={others.map((each) => each.hostName)} />

@@ -33,7 +33,7 @@ const KEPT_MAX = 50;
  */
 const REST_PER_ANSWER = 10;
 /** An answer that takes less than this is read again at once. */
-const QUICK_MS = 500;
+const QUICK_MS = 1_000;
 
 /**
  * Returns the daemon's answer for an address. The component is drawn again whenever the answer changes. If `path` is

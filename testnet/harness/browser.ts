@@ -3,6 +3,7 @@
  */
 
 import { existsSync } from "node:fs";
+import { availableParallelism, loadavg } from "node:os";
 import type { Browser, Page } from "playwright-core";
 import type { ClusterHost } from "./cluster.ts";
 
@@ -85,8 +86,12 @@ export async function barriersOf({ page }: Tab): Promise<string[]> {
 
 /** A page shows a change within this time. */
 const AGREE_MS = 2_000;
+/** An overloaded machine gets longer in proportion, but far less than the 30 s after which the page asks by itself. */
+const OVERLOAD_MAX = 5;
 
 /** Expects that every tab soon shows the text. Call it as soon as the command that makes the change has returned. */
 export async function allShow(tabs: readonly Tab[], text: string | RegExp): Promise<void> {
-  await Promise.all(tabs.map(({ page }) => page.getByText(text).first().waitFor({ timeout: AGREE_MS })));
+  const overload = Math.min(OVERLOAD_MAX, Math.max(1, loadavg()[0]! / availableParallelism()));
+  const timeout = AGREE_MS * overload;
+  await Promise.all(tabs.map(({ page }) => page.getByText(text).first().waitFor({ timeout })));
 }

@@ -49,7 +49,8 @@ const REST_PER_LOOK = 20;
 /** A client that misses these comments knows that the daemon hangs. */
 const COMMENT_EVERY_MS = 2_000;
 /** Clients read their resources again after `changed`, and other hosts limit the requests that follow from that. */
-const CHANGED = { burst: 20, perSecond: 0.5 };
+const CHANGED = { burst: 20, perSecond: 1 };
+const CHANGED_STEP_MS = 250;
 /** How long new events are still collected after the last client has gone, in case it comes back. */
 const LINGER_MS = 60_000;
 /**
@@ -166,6 +167,7 @@ export class Feed {
     }, watching.signal);
     const timers = [
       setInterval(() => void this.#step().catch(() => this.#tell("reset", {})), STEP_MS),
+      setInterval(() => this.#tellChanged(), CHANGED_STEP_MS),
       setInterval(() => this.#comment(), COMMENT_EVERY_MS),
     ];
     const forget = [
@@ -199,11 +201,6 @@ export class Feed {
     const { domains, hosts, migrations } = this.#changed;
     for (const migration of migrations.values()) this.#tell("migration", migration);
     migrations.clear();
-    if (this.#hasChanged && this.#changedEvents.take("")) {
-      this.#hasChanged = false;
-      this.#isStatusOld = true;
-      this.#tell("changed", {});
-    }
     const now = performance.now();
     const isDue = this.#isStatusOld || now - this.#status.lookedAtMs > STATUS_EVERY_MS;
     if (this.#isLooking || now < this.#restsUntilMs || (!isDue && domains.size + hosts.size === 0)) return;
@@ -240,6 +237,13 @@ export class Feed {
     const text = JSON.stringify(status);
     if (text !== this.#status.text) this.#tell("status", { ...status, at });
     this.#status = { text, lookedAtMs: performance.now() };
+  }
+
+  #tellChanged(): void {
+    if (!this.#hasChanged || !this.#changedEvents.take("")) return;
+    this.#hasChanged = false;
+    this.#isStatusOld = true;
+    this.#tell("changed", {});
   }
 
   #tell(kind: Kind, data: object): void {

@@ -20,7 +20,7 @@ import { PathPart, QueryCount, type Reply, type Route, route } from "./route.ts"
 const view = { verb: "get", role: "view" } as const;
 const KEPT_MS = 10_000;
 /** Shorter than the time between two `changed` events, so that the page sees a new permission at once. */
-const COMMANDS_KEPT_MS = 250;
+const COMMANDS_KEPT_MS = 100;
 
 /** Makes the answer of a route that returns a list: adds the answering host's name and the time. */
 type List = (part: object) => Reply;
