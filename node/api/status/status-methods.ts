@@ -26,6 +26,7 @@ import { lastMigrations, latelyMoving, migrationRows } from "../migrations/migra
 import { rowCalled } from "../names.ts";
 import { networkRows } from "../networks/network-rows.ts";
 import { ownNetworkProblems } from "../networks/own-problems.ts";
+import { notifyHandlers } from "../notify/host-notifier.ts";
 import { laterStates } from "../replication/later-states.ts";
 import { type TriedCopies, triedHere } from "../trials/tried-copies.ts";
 import { relayQuotas } from "../ways/relay-quotas.ts";
@@ -92,6 +93,7 @@ export function statusHandlers(
     weakWays: clusterWeakWays(deps),
   };
   return {
+    ...notifyHandlers(deps as never),
     status: () => status(deps, sources),
     health: async ({ only }) => {
       const [here, copies] = await Promise.all([healthHere(deps, notices), checks.list()]);

@@ -17,7 +17,7 @@ const NoticeRow = z.strictObject({
 });
 
 export const notifyMethods = {
-  /** Lists the problems that this host has told, or is about to tell (NOTICES.md). */
+  /** Lists the problems that this host has told, or is about to tell. */
   notices: method({
     params: noParams,
     result: z.array(NoticeRow).readonly(),

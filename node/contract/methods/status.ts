@@ -9,6 +9,7 @@ import { MetricFamily } from "../schemas/metrics.ts";
 import { Happening } from "../schemas/records.ts";
 import { Health, HealthPart, Status } from "../schemas/status.ts";
 import { GenerationNumber } from "../schemas/values.ts";
+import { notifyMethods } from "./notify.ts";
 
 const events = z.strictObject({
   host: reference.describe("a host's name").exactOptional(),
@@ -20,6 +21,7 @@ const events = z.strictObject({
 });
 
 export const statusMethods = {
+  ...notifyMethods,
   /** Returns one sentence that says whether all is fine, and a list of what needs attention. */
   status: method({
     params: noParams,
