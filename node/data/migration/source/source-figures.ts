@@ -209,7 +209,9 @@ export class SourceMeter {
     }
     const trip = "trip" in state ? state.trip : undefined;
     const sender = "sender" in state ? state.sender : trip?.sender;
-    const remainingBlocks = (sender?.remainingBlocks ?? 0) + populationOf(trip?.written ?? []);
+    // Blocks that are on their way count too: on a slow link, they wait in buffers for many seconds.
+    const unstored = sender === undefined ? 0 : sender.remainingBlocks + sender.inFlightBlocks;
+    const remainingBlocks = unstored + populationOf(trip?.written ?? []);
     const share = this.#linkShare;
     const remainingBytes = Math.ceil(remainingBlocks * BLOCK_SIZE_BYTES * share);
     const dirtyRate = this.#dirty.blocksPerSecond * BLOCK_SIZE_BYTES;

@@ -1,3 +1,4 @@
+import { SourceStory } from "../../../../protocol/source-story.ts";
 import { expect, it } from "vitest";
 import { SourceMeter } from "../../../../../node/data/migration/source/source-figures.ts";
 import type { Connection } from "../../../../../node/transport/network.ts";
@@ -24,4 +25,13 @@ it("what is left of a disk counts as the blocks that were sent: zero ones take n
   linkBytes = (BLOCKS / 8) * BLOCK;
   expect(meter.remainingBytes(state)).toBe((BLOCKS * BLOCK) / 4);
   expect(meter.zeroBytes).toBe((BLOCKS / 8) * 3 * BLOCK);
+});
+
+test("the destination lacks a block until it has stored it, although it was sent", () => {
+  const story = new SourceStory();
+  const meter = new SourceMeter({ nowMs: () => 0, wallMs: () => 0 }, [16]);
+  story.toPreCopy();
+  expect(meter.progress(story.state).remainingBlocks).toBe(2);
+  story.storeAll();
+  expect(meter.progress(story.state).remainingBlocks).toBe(0);
 });
