@@ -27,7 +27,7 @@ it("what is left of a disk counts as the blocks that were sent: zero ones take n
   expect(meter.zeroBytes).toBe((BLOCKS / 8) * 3 * BLOCK);
 });
 
-test("the destination lacks a block until it has stored it, although it was sent", () => {
+it("the destination lacks a block until it has stored it, although it was sent", () => {
   const story = new SourceStory();
   const meter = new SourceMeter({ nowMs: () => 0, wallMs: () => 0 }, [16]);
   story.toPreCopy();
