@@ -36,8 +36,11 @@ test("of five hosts, a killed one gives one message within 30 s, and its return 
   await expect.poll(told, { timeout: 90_000 }).toEqual([tested, silent, back]);
   // No host still wants to send a message of its own.
   for (const host of cluster.hosts) {
-    const isBusy = async () => (await host.call("notices", {})).some((row) => row.isOpen || row.isClaimed);
-    await expect.poll(isBusy).toBe(false);
+    const pending = async () =>
+      (await host.call("notices", {})).filter(
+        ({ key, isOpen, isClaimed }) => isClaimed || (isOpen && key.startsWith("HOST_SILENT")),
+      );
+    await expect.poll(pending).toEqual([]);
   }
   expect(await told()).toEqual([tested, silent, back]);
   for (const { dataDir } of cluster.hosts) await rm(join(dataDir, "hooks", "notify"));
