@@ -406,7 +406,12 @@ function buildApi(host: Host, built: DaemonDeps, { usableKinds, doubts }: Known)
     dataRestarts: () => data.restarts,
     dataDownMs: () => data.downMs,
     notifier: () => notifier,
-    doubts: async () => [...doubts, ...notifier.doubts(), ...(await doubtsOfHooks(config)), ...(await doubtsOfPrograms(config))],
+    doubts: async () => [
+      ...doubts,
+      ...notifier.doubts(),
+      ...(await doubtsOfHooks(config)),
+      ...(await doubtsOfPrograms(config)),
+    ],
     checkKernels: (domain) => refuseOpenKernels(config, domain),
     stop: () => stopped.resolve(),
   };

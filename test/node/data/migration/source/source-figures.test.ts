@@ -1,10 +1,10 @@
-import { SourceStory } from "../../../../protocol/source-story.ts";
 import { expect, it } from "vitest";
 import { SourceMeter } from "../../../../../node/data/migration/source/source-figures.ts";
 import type { Connection } from "../../../../../node/transport/network.ts";
 import { BlockBitmap } from "../../../../../protocol/block-bitmap.ts";
 import { BlockSender } from "../../../../../protocol/block-sender.ts";
 import type { SourceState } from "../../../../../protocol/source.ts";
+import { SourceStory } from "../../../../protocol/source-story.ts";
 
 const BLOCK = 4096;
 const BLOCKS = 100_000;
