@@ -25,7 +25,7 @@ const GATHER_MS = 100;
 const MAKES_OLD = new Set(["changed", "reset"]);
 
 let open: AbortController | undefined;
-let gathering: ReturnType<typeof setTimeout> | undefined;
+let isGathering = false;
 
 export function followEvents(): void {
   let hiding: ReturnType<typeof setTimeout> | undefined;
@@ -92,9 +92,10 @@ function take(event: string): void {
   const [kind, data] = [fields.get("event"), fields.get("data")];
   if (kind === undefined || data === undefined) return;
   putAnswer(kind, JSON.parse(data));
-  if (!MAKES_OLD.has(kind)) return;
-  gathering ??= setTimeout(() => {
-    gathering = undefined;
+  if (!MAKES_OLD.has(kind) || isGathering) return;
+  isGathering = true;
+  setTimeout(() => {
+    isGathering = false;
     grewOld();
   }, GATHER_MS);
 }
