@@ -19,7 +19,7 @@ import { EventFile } from "./api/events/event-file.ts";
 import { EventLog } from "./api/events/event-log.ts";
 import { followCluster } from "./api/events/follow-cluster.ts";
 import { learnMissedEvents } from "./api/events/missed-events.ts";
-import { HttpInterface } from "./api/http/http-interface.ts";
+import { HttpInterface, type HttpInterfaceDeps } from "./api/http/http-interface.ts";
 import { SessionFile } from "./api/http/session-file.ts";
 import { TokenFile } from "./api/http/token-file.ts";
 import { Visitors } from "./api/http/visitors.ts";
@@ -448,18 +448,7 @@ function buildApi(host: Host, built: DaemonDeps, { usableKinds, doubts }: Known)
       await socket.start();
       built.maintain.start(work);
       notifier.wake();
-      await http.start({
-        handlers,
-        audit,
-        visitors,
-        eventLog,
-        noteChange,
-        followChanges: (listener, signal) => followCluster(deps, listener, signal),
-        migrations,
-        hostName,
-        log,
-        now: clock.wallMs,
-      });
+      await http.start({ handlers, audit, ...httpDeps(host, deps) });
     },
     stop: async () => {
       await Promise.all([notifier.stop(), built.maintain.stop()]);
@@ -470,6 +459,20 @@ function buildApi(host: Host, built: DaemonDeps, { usableKinds, doubts }: Known)
       await Promise.all([socket.stop(), http.stop()]);
       await visitors.idle();
     },
+  };
+}
+
+function httpDeps({ clock, changes }: Host, deps: ApiDeps): Omit<HttpInterfaceDeps, "handlers" | "audit"> {
+  const { visitors, eventLog, migrations, hostName, log } = deps;
+  return {
+    visitors,
+    eventLog,
+    migrations,
+    hostName,
+    log,
+    now: clock.wallMs,
+    noteChange: () => changes.note(),
+    followChanges: (listener, signal) => followCluster(deps, listener, signal),
   };
 }
 
