@@ -4,6 +4,7 @@ import { type Command, InvalidArgumentError } from "commander";
 import { toType } from "../../protocol/command-text.ts";
 import type { FolderReport } from "../archive/backup/folder-report.ts";
 import { lastingPath } from "../config/typed-paths.ts";
+import { statesText } from "../system/local-time.ts";
 import { formatSize } from "../system/sizes.ts";
 import { type ApiOptions, printResult } from "./command.ts";
 import { printable, UsageError } from "./output.ts";
@@ -53,7 +54,7 @@ function differedText(file: string): string {
 }
 
 function linesOf(
-  { folder, name, point, takenAt, files, damage, isComplete, takesBackups }: FolderReport,
+  { folder, name, point, takenAt, files, damage, isComplete, takesBackups, history }: FolderReport,
   sample: number,
 ): string[] {
   const backUp = toType`sojourn backup ${name ?? "VM"} --to ${folder} --check`;
@@ -63,11 +64,14 @@ function linesOf(
       name === undefined
         ? "`sojourn create` makes a new one of the images"
         : `${toType`sojourn restore ${name} --from ${folder} --salvage`} takes the rest`;
-    const remedy = `${mend}; if the VM is lost, ${salvage}`;
+    const remedy = history?.isImageSound
+      ? "the newest state is sound; `sojourn restore` with --point and --salvage takes the rest of an affected one"
+      : `${mend}; if the VM is lost, ${salvage}`;
     return [`${folder} is damaged:`, ...damage.map((text) => `  - ${text}`), remedy];
   }
-  const backup = `point ${point} of ${name} (${takenAt?.slice(0, 19).replace("T", " ")} UTC)`;
-  const read = formatSize(files.reduce((sum, { readBytes }) => sum + readBytes, 0));
+  const older = history?.states.length ? `, and the older states of ${statesText(history.states)}` : "";
+  const backup = `point ${point} of ${name} (${takenAt?.slice(0, 19).replace("T", " ")} UTC)${older}`;
+  const read = formatSize(files.reduce((sum, { readBytes }) => sum + readBytes, history?.readBytes ?? 0));
   if (isComplete) return [`${folder} is sound: ${backup}; read ${read}`];
   const unknown = files.filter(({ unknownBytes }) => unknownBytes > 0);
   return [

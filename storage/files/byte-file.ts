@@ -65,8 +65,8 @@ export class FdByteFile implements ByteFile {
   }
 
   /** Opens an existing file. Throws `STORAGE_NOT_FOUND` if there is none. */
-  static open(path: string): FdByteFile {
-    return new FdByteFile(path, openFile(path, "r+"));
+  static open(path: string, flags: string | number = "r+"): FdByteFile {
+    return new FdByteFile(path, openFile(path, flags));
   }
 
   size(): number {

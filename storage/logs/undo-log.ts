@@ -120,6 +120,13 @@ export class UndoLog implements OldContents, UndoSegment {
     return log;
   }
 
+  /** Opens a log only to read it. Changes nothing in the file. */
+  static async inspect(file: UndoFile, { sizeBytes }: { sizeBytes: number }): Promise<UndoLog> {
+    const log = new UndoLog(file, blockCountOf(sizeBytes));
+    await log.#readRecords().catch(asCorrupt);
+    return log;
+  }
+
   /** How many blocks have their old contents in the log. */
   get savedBlocks(): number {
     return this.#saved.population;

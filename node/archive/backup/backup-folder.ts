@@ -4,7 +4,8 @@
  *
  * The folder has one complete backup at every moment, whatever fails:
  *
- * 1. The new data and all checksums go to temporary files beside the images, which stay as they are.
+ * 1. The new data and all checksums go to temporary files beside the images, which stay as they are. If the folder keeps
+ *    older states, the blocks that will be overwritten go to undo logs (history-writer.ts).
  * 2. `backup.json` gets the field `next`. From now on, the images and the temporary files together are the new backup.
  * 3. The space that the changes need in the images is allocated. If it does not suffice, step 2 is undone.
  * 4. The images are replaced or patched, and `backup.json` describes them again.
@@ -15,6 +16,7 @@
 import { lstatSync } from "node:fs";
 import { mkdir, rename, rm, writeFile } from "node:fs/promises";
 import { dirname, join } from "node:path";
+import { isDeepStrictEqual } from "node:util";
 import { toType } from "../../../protocol/command-text.ts";
 import { messageOf } from "../../../protocol/errors.ts";
 import { baseNameOf } from "../../../protocol/layers.ts";
@@ -30,10 +32,12 @@ import {
   type FileSums,
   formatOf,
   LIST,
+  LIST_BYTES_MAX,
   listText,
   type NextBackup,
   readList,
   stampOf,
+  timeInName,
   writeList,
 } from "../../data/backup/backup-list.ts";
 import { areChangesSound } from "../../data/backup/changes-file.ts";
@@ -47,6 +51,8 @@ import { FolderImage } from "./folder-image.ts";
 import { dropLayers, keepLayer } from "./folder-layers.ts";
 import { LOCK_FILE, lockFolder } from "./folder-lock.ts";
 import { type Scrubbed, type ScrubOptions, scrubFolder } from "./folder-scrub.ts";
+import { HistoryWriter, removeUnusedLogs } from "./history-writer.ts";
+import { type NamedState, statesOf } from "./older-states.ts";
 
 /** This file holds the space for the next `backup.json`, so that a full file system cannot prevent writing it. */
 const BALLAST = `${LIST}.room`;
@@ -80,6 +86,8 @@ export class BackupFolder {
   readonly #notes: string[] = [];
   /** Where the folder's present backup is kept, because the VM may have lost some of its writes. */
   #aside: string | undefined;
+  /** The rule for older states; undefined if the folder keeps none. */
+  #keep: string | undefined;
 
   private constructor(path: string, unlock: () => void) {
     this.path = path;
@@ -125,6 +133,7 @@ export class BackupFolder {
     const { state, list } = await examineList(this.path);
     if (state === "damaged") refuse(this.path, `its ${LIST} is not Sojourn's, or is damaged`);
     this.#list = list;
+    this.#keep = list?.history?.keep;
     this.#isSpare = state === "spare";
     if (this.#isSpare) this.#mended.push(`${LIST} is damaged, edited or missing`);
     if (list?.next === undefined) return;
@@ -154,6 +163,11 @@ export class BackupFolder {
     const { point, takenAt, vbds = [] } = this.#list ?? {};
     if (point === undefined || takenAt === undefined || this.#isSpare) return undefined;
     return vbds.every((image) => this.#isIntact(image)) ? { point, takenAt } : undefined;
+  }
+
+  /** The states that the folder has, oldest first. */
+  get states(): NamedState[] {
+    return this.#list === undefined ? [] : statesOf(this.#list);
   }
 
   /**
@@ -190,10 +204,16 @@ export class BackupFolder {
     return [...this.#scrubbed.values()].reduce((sum, { readBytes }) => sum + readBytes, 0);
   }
 
-  /** Reads new layers, and then the disks, or only their changes, into temporary files. Returns the number of bytes read. */
-  async read(backup: Backup): Promise<number> {
+  /**
+   * Reads new layers, and then the disks, or only their changes, into temporary files. Returns the number of bytes read.
+   * `keep`: a new rule for older states, which holds for later backups too.
+   */
+  async read(backup: Backup, keep?: string): Promise<number> {
     const take = this.#meter(backup);
     await this.#claim(backup);
+    this.#keep = keep ?? this.#keep;
+    // Thin out first too, so that a shorter rule makes room on a full disk.
+    await this.#thin(take, []);
     const { socketPath, layers = [], settings } = backup;
     let bytes = 0;
     for (const layer of layers) {
@@ -241,6 +261,7 @@ export class BackupFolder {
     const images = [...this.#images.values()];
     const aside = this.#aside;
     if (aside !== undefined) await keepAside(this.path, { list: former, aside, take: this.#meter(backup) });
+    const patched = new Set([...this.#images].flatMap(([file, { how }]) => (how === "changes" ? file : [])));
     for (const image of images) await image.patchClone();
     const vbds = imagesOf(backup).map(({ name, file, sizeBytes }) => {
       const { how } = this.#images.get(file)!;
@@ -257,9 +278,17 @@ export class BackupFolder {
       retired: this.#retired(former),
       sums: { files: this.#sums, checkedAt: this.#checkedAt },
     };
+    const writer = new HistoryWriter(this.path, this.#meter(backup));
+    const history =
+      this.#keep === undefined ? undefined : await writer.beforeMerge({ former, next, patched }, this.#keep);
     // Store no recovery point here. Earlier versions ignore `next`, and this makes them read the whole disks again.
-    const pending = { domain, name, vbds: former.vbds.map(({ file }) => ({ file })), next };
+    const pending = { domain, name, vbds: former.vbds.map(({ file }) => ({ file })), next, history };
     const intact = former.vbds.filter((image) => this.#isIntact(image));
+    if (listText(pending).length > LIST_BYTES_MAX)
+      throw new FolderFailure(
+        `the settings of its states would take over ${formatSize(LIST_BYTES_MAX)}`,
+        "keep fewer states",
+      );
     await this.#holdSpace(listText(pending).length + listText(former).length);
     await this.#write(pending);
     try {
@@ -276,15 +305,15 @@ export class BackupFolder {
       throw error;
     }
     await this.#finish(next);
-    const lacked = await dropLayers(this.path, {
-      former: { config: former.config ?? "" },
-      present: settings,
-    });
+    const lacked = await this.#thin(this.#meter(backup), [
+      { config: former.config ?? "" },
+      ...(former.history?.states ?? []),
+    ]);
     const isFirst = former.point === undefined;
     const isBesideGuests = spaceAt(this.path, backup.reserves ?? []).reserveBytes > 0;
     return [
       ...this.#damageNotes(),
-      ...this.#notes,
+      ...new Set([...this.#notes, ...writer.notes]),
       ...lacked,
       ...(aside === undefined
         ? []
@@ -301,6 +330,27 @@ export class BackupFolder {
           ]
         : []),
     ];
+  }
+
+  /** Drops the older states that the rule does not keep, and the layers that only they or `former` need. Returns notes. */
+  async #thin(take: TakeSpace, former: readonly { config: string }[]): Promise<string[]> {
+    const list = this.#list!;
+    const { history: before, takenAt, config = "" } = list;
+    if (takenAt === undefined) return [];
+    if (before !== undefined) {
+      const writer = new HistoryWriter(this.path, take);
+      const thinned = await writer.thinned({ keep: this.#keep!, states: before.states }, { takenAt });
+      this.#notes.push(...writer.notes);
+      // With one state, the folder is a plain one again.
+      const history = thinned.keep === "1" ? undefined : thinned;
+      if (!isDeepStrictEqual(history, before)) await this.#write({ ...list, history });
+    }
+    await removeUnusedLogs(this.path, this.#list!);
+    return dropLayers(this.path, {
+      former: [...former, ...(before?.states ?? [])],
+      present: { config },
+      older: this.#list!.history?.states ?? [],
+    });
   }
 
   #damageNotes(): string[] {
@@ -341,7 +391,8 @@ export class BackupFolder {
       if (list === undefined || list === "damaged" || list.next !== undefined || this.#images.size === 0)
         return;
       await this.#removeTemporary();
-      if (!list.vbds.some(({ file }) => isPresent(this.#pathOf(file))) && list.point === undefined)
+      await removeUnusedLogs(this.path, list);
+      if (!list.vbds.some(({ file }) => isPresent(this.#pathOf(file))) && statesOf(list).length === 0)
         await rm(this.#pathOf(LIST));
     } catch {
       // Ignore this error, so that the caller sees the one that ended the backup. The next backup deletes the rest.
@@ -351,7 +402,7 @@ export class BackupFolder {
   }
 
   async #finish({ vbds, retired, sums, ...described }: NextBackup): Promise<void> {
-    const { domain, name } = this.#list!;
+    const { domain, name, history } = this.#list!;
     for (const image of this.#images.values()) await image.finish();
     for (const { from, to } of retired) {
       if (isPresent(this.#pathOf(from))) await rename(this.#pathOf(from), this.#pathOf(to));
@@ -368,7 +419,14 @@ export class BackupFolder {
     // The new names have to be durable before the list relies on them.
     syncDirectoryOf(this.#pathOf(LIST));
     const images = vbds.map(({ name, file }) => ({ name, file, asWritten: stampOf(this.#pathOf(file)) }));
-    await this.#write({ domain, name, ...described, vbds: images, sums: sums && { ...sums, files } });
+    await this.#write({
+      domain,
+      name,
+      ...described,
+      vbds: images,
+      sums: sums && { ...sums, files },
+      history,
+    });
     await this.#removeTemporary();
     this.#images.clear();
   }
@@ -468,10 +526,6 @@ export class BackupFolder {
   }
 }
 
-function timeInName({ takenAt = new Date().toISOString() }: BackupList): string {
-  return takenAt.replaceAll(/[^\dT]/g, "").slice(0, 15);
-}
-
 function imagesOf({ vbds }: Backup): (Backup["vbds"][number] & { file: string })[] {
   return vbds.map((vbd) => ({ ...vbd, file: `${vbd.name}.${vbd.format}` }));
 }
@@ -487,7 +541,7 @@ function systemErrorOf(error: unknown): readonly [reason: string, remedy: string
   if (isDiskFull(error))
     return [
       "its disk is full",
-      "free enough space there: twice the size of the changes, or for a first backup the size of the disks' data",
+      "free enough space there: twice the size of the changes, or for a first backup the size of the disks' data; a shorter --keep drops older states first",
     ];
   // Errors of the NBD connection have no such code: the daemon reports why it has ended the backup.
   const known = SYSTEM_ERRORS[errnoOf(error) ?? ""];

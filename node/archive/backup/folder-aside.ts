@@ -48,7 +48,7 @@ export async function keepAside(
         ? { ...image, asWritten: stampOf(join(unfinished, image.file)) }
         : image,
     );
-    await writeList(unfinished, { ...list, vbds });
+    await writeList(unfinished, { ...list, vbds, history: undefined });
     await rename(unfinished, aside);
     syncDirectoryOf(aside);
   } finally {

@@ -83,21 +83,26 @@ async function copyLayer(path: string, layer: ServedLayer, { socketPath, take }:
   }
 }
 
+type Settings = { config: string };
+
 /**
- * Deletes the layers of the former backup that neither the present one nor another image in the folder needs. Keeps a CD
- * or kernel that the present backup lacks although its settings name it, and returns a note for each.
+ * Deletes the layers of the `former` states that neither the `present` one, nor an `older` one, nor another image in the
+ * folder needs. Keeps a CD or kernel that the present backup lacks although its settings name it, and returns a note for each.
  */
 export async function dropLayers(
   folder: string,
-  { former, present }: { former: { config: string }; present: { config: string } },
+  { former, present, older }: { former: readonly Settings[]; present: Settings; older: readonly Settings[] },
 ): Promise<string[]> {
-  const lacked = layersOf(former)
+  const formerLayers = [
+    ...new Map(former.flatMap(layersOf).map((layer) => [layerName(layer), layer])).values(),
+  ];
+  const kept = new Set(older.flatMap(layersOf).map(layerName));
+  const lacked = formerLayers
     .filter((layer) => "file" in layer)
+    .filter((layer) => !kept.has(layerName(layer)))
     .filter(({ file }) => present.config.includes(JSON.stringify(file)) && !fileLayerOf(present, file));
-  const needed = new Set([...layersOf(present), ...lacked].map(layerName));
-  const spare = layersOf(former)
-    .map(layerName)
-    .filter((name) => !needed.has(name));
+  const needed = new Set([...kept, ...[...layersOf(present), ...lacked].map(layerName)]);
+  const spare = formerLayers.map(layerName).filter((name) => !needed.has(name));
   for (const name of spare) await rm(sumFilesOf(join(folder, name))[0], { force: true });
   for (const path of unnamedAmong(spare.map((name) => join(folder, name)))) await rm(path, { force: true });
   return lacked.map(

@@ -8,6 +8,8 @@ import { doubtedTexts, examineList, LIST } from "../../data/backup/backup-list.t
 import { checkFolder, damageTexts, type FileCheck } from "../../data/backup/folder-check.ts";
 import { NodeError } from "../../errors/errors.ts";
 import { isFolderLocked } from "./folder-lock.ts";
+import { checkHistory } from "./history-check.ts";
+import type { NamedState } from "./older-states.ts";
 import { sampleOf } from "./slices.ts";
 
 /** `ok`: all data has checksums, and nothing that was read is damaged. `isComplete`: all data was checked. */
@@ -27,6 +29,8 @@ export type FolderReport = {
   differed: string[];
   /** Warnings about blocks that were in doubt when the backup copied them. Absent if there are none. */
   doubted?: string[];
+  /** Absent if the folder keeps no older states. `isImageSound`: all damage is in those, where no backup can mend it. */
+  history?: { keep: string; states: NamedState[]; readBytes: number; isImageSound: boolean };
 };
 
 /** `share`: how much of the data is read, up to 1. Throws FOLDER_NOT_CHECKED. */
@@ -50,7 +54,8 @@ export async function reportOn(
       share < 1 ? { ...pace, choose: (sums) => sampleOf(sums, share) } : pace,
     );
     const { list, files } = check;
-    const damage = damageTexts(check);
+    const history = await checkHistory(folder, check, { ...pace, share });
+    const damage = [...damageTexts(check), ...history.damage];
     if (damage.length > 0 && (await mayHaveChanged(folder, list)))
       refuse(
         "a backup or a restore has used the folder meanwhile",
@@ -74,6 +79,14 @@ export async function reportOn(
       damage,
       differed: readdirSync(folder).filter((file) => /\.differed-[\dT]+$/.test(file)),
       ...(doubted.length > 0 && { doubted }),
+      ...(list?.history && {
+        history: {
+          keep: list.history.keep,
+          states: list.history.states.map(({ point, takenAt }) => ({ point, takenAt })),
+          readBytes: history.readBytes,
+          isImageSound: damage.length === history.damage.length,
+        },
+      }),
     };
   } catch (error) {
     if (error instanceof NodeError) throw error;

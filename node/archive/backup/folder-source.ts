@@ -7,16 +7,19 @@ import { messageOf } from "../../../protocol/errors.ts";
 import { layerName, layersOf } from "../../../protocol/layers.ts";
 import type { BlockStore } from "../../../storage/blocks/block-store.ts";
 import type { ReadPace } from "../../../storage/blocks/layer-file.ts";
+import { StorageError } from "../../../storage/errors.ts";
 import { lastChangeOf } from "../../../storage/files/file-identity.ts";
 import { hostPaths } from "../../config/host-paths.ts";
 import {
   type BackupList,
+  doubtedText,
   doubtedTexts,
   type ExaminedList,
   examineList,
   formatOf,
   LIST,
   listProblemOf,
+  type OlderState,
   stampOf,
 } from "../../data/backup/backup-list.ts";
 import {
@@ -24,6 +27,7 @@ import {
   checkFolder,
   damageTexts,
   type FileCheck,
+  type FolderCheck,
   isSound,
 } from "../../data/backup/folder-check.ts";
 import { imagesIn, lostFileOf, temporaryFilesOf } from "../../data/backup/folder-files.ts";
@@ -33,17 +37,31 @@ import { NodeError } from "../../errors/errors.ts";
 import type { RestoredState } from "../../ipc/restore-side.ts";
 import type { CloseLater } from "../../system/closing.ts";
 import { formatSize } from "../../system/sizes.ts";
-import { RestoredImage } from "./restored-image.ts";
+import { lockFolder } from "./folder-lock.ts";
+import { checkHistory } from "./history-check.ts";
+import { olderImage } from "./older-image.ts";
+import { stateCalled } from "./older-states.ts";
+import { newestImage, type RestoredImage } from "./restored-image.ts";
 
-/** `dataDir`: this host's data folder. `isSalvage`: accept a damaged backup. `onRead`: progress of a damage scan. */
-export type FolderOptions = ReadPace & { dataDir?: string; isSalvage?: boolean };
+/**
+ * `dataDir`: this host's data folder. `isSalvage`: accept a damaged backup. `onRead`: progress of a damage scan. `point`:
+ * names one of the folder's states, as `stateCalled` takes it; by default the newest.
+ */
+export type FolderOptions = ReadPace & { dataDir?: string; isSalvage?: boolean; point?: string | undefined };
 
 export type FolderSource = RestoreSource & {
   /** Call this after a failed restore. If a read hit damage, scans for all damage and throws RESTORE_FOLDER. */
   refuseDamaged(): Promise<void>;
+  /** The disks in the order of `describe`, and the layers by their names. */
+  stores: readonly BlockStore[];
+  layers: ReadonlyMap<string, BlockStore>;
 };
 
-import { lockFolder } from "./folder-lock.ts";
+/** One state of the folder, with its open disks. `checks`: what is known of the folder's files. */
+type Opened = Checked & {
+  described: Omit<OlderState, "id" | "vbds">;
+  images: { vbd: RestoredState["vbds"][number]; store: RestoredImage }[];
+};
 
 const OTHER_BACKUP = "restore another backup";
 
@@ -62,7 +80,7 @@ export async function openFolder(
 }
 
 async function open(folder: string, later: CloseLater, options: FolderOptions): Promise<FolderSource> {
-  const { dataDir, isSalvage = false } = options;
+  const { dataDir, point: wanted } = options;
   const nameIt = `name the folder that \`sojourn backup --to\` wrote, with ${LIST} in it`;
   if (!existsSync(folder))
     refuse(folder, "the folder does not exist", "check the name, and that its disk is mounted");
@@ -75,51 +93,45 @@ async function open(folder: string, later: CloseLater, options: FolderOptions): 
   const { list } = examined;
   if (examined.state === "missing") refuse(folder, `it has no ${LIST}`, nameIt);
   if (list === undefined) refuse(folder, `its ${LIST} is not Sojourn's, or is damaged`, OTHER_BACKUP);
-  const { point, takenAt, generation, hypervisor, memoryBytes, config } = list.next ?? list;
-  if (!point || !takenAt || !hypervisor || memoryBytes === undefined || config === undefined)
-    refuse(folder, "its backup was interrupted, and the images may be a mixture of two states", OTHER_BACKUP);
   if (!isReplacedState(folder, dataDir)) refuseLinks(folder, list);
-  const lost = list.next && lostFileOf(folder, list.next);
-  if (lost !== undefined)
-    refuse(
-      folder,
-      `its backup was interrupted, and ${lost} is missing or incomplete`,
-      `put it back, or ${OTHER_BACKUP}`,
-    );
-  const files = imagesIn(folder, list);
-  for (const { file, path } of files)
-    if (!existsSync(path)) refuse(folder, `${file} is missing`, `copy the file there, or ${OTHER_BACKUP}`);
-  const { checks, notes } = await (isSalvage
-    ? salvage(folder, options)
-    : precheck(folder, { ...examined, list }, options));
-  const images = files.map((file, index) => {
-    const store = new RestoredImage(file, checks[index]!.damaged, later);
-    const isPadded = file.sizeBytes !== undefined;
-    const vbd = { name: file.disk, format: formatOf(file.file), sizeBytes: store.sizeBytes, isPadded };
-    return { vbd, path: file.path, store };
-  });
+  const number =
+    wanted === undefined
+      ? undefined
+      : stateCalled(wanted, list, (reason, remedy) => refuse(folder, reason, remedy));
+  const states = number === undefined ? [] : (list.history?.states.slice(number) ?? []);
+  const opening = { ...options, examined: { ...examined, list }, later };
+  const { described, images, checks, notes } = await (states.length > 0
+    ? openOlder(folder, states, opening)
+    : openNewest(folder, opening));
+  const { domain, name, point, takenAt, generation, hypervisor, memoryBytes, config } = described;
   const layers = openLayers(folder, config, later);
   // Ignore the folder's damaged layers: this host may have intact copies of them.
   for (const { file, damaged } of checks) if (damaged.length > 0) layers.delete(file);
   const state: RestoredState = {
-    domain: list.domain,
-    name: list.name,
+    domain,
+    name,
     point,
     atMs: Date.parse(takenAt),
     ...(generation !== undefined && { generation }),
     settings: { hypervisor, memoryBytes, config },
     vbds: images.map(({ vbd }) => vbd),
     layers: [...layers.keys()],
-    notes: [...notes, ...doubtedTexts(list), ...checks.flatMap((check) => doubtsOf(folder, list, check))],
+    notes,
   };
-  const asOpened = await Promise.all(images.map(({ path }) => lastChangeOf(path)));
+  const paths = imagesIn(folder, list)
+    .map(({ path }) => path)
+    .filter(existsSync);
+  const asOpened = await Promise.all(paths.map((path) => lastChangeOf(path)));
   const confirm = async (): Promise<void> => {
-    for (const [index, { path }] of images.entries())
+    for (const [index, path] of paths.entries())
       if ((await lastChangeOf(path)) !== asOpened[index])
         throw new Error(`another program changed ${path} while it was read`);
   };
+  const stores = images.map(({ store }) => store);
   return {
-    ...sourceOf(state, { stores: images.map(({ store }) => store), confirm }),
+    ...sourceOf(state, { stores, confirm }),
+    stores,
+    layers,
     refuseDamaged: async () => {
       if (images.some(({ store }) => store.hasFailed)) await refuseDamaged(folder, options);
     },
@@ -128,6 +140,75 @@ async function open(folder: string, later: CloseLater, options: FolderOptions): 
       return contentsOf(store, { offset, length: Math.min(PIECE_BYTES, store.sizeBytes - offset) });
     },
   };
+}
+
+type Opening = FolderOptions & { examined: ExaminedList & { list: BackupList }; later: CloseLater };
+
+async function openNewest(folder: string, { examined, later, ...options }: Opening): Promise<Opened> {
+  const { list } = examined;
+  const { point, takenAt, generation, hypervisor, memoryBytes, config } = list.next ?? list;
+  const last = list.history?.states.at(-1);
+  const other = last ? `${toType`--point ${last.point}`} restores the state before it` : OTHER_BACKUP;
+  if (!point || !takenAt || !hypervisor || memoryBytes === undefined || config === undefined)
+    refuse(folder, "its backup was interrupted, and the images may be a mixture of two states", other);
+  const lost = list.next && lostFileOf(folder, list.next);
+  if (lost !== undefined)
+    refuse(
+      folder,
+      `its backup was interrupted, and ${lost} is missing or incomplete`,
+      `put it back, or ${other}`,
+    );
+  const files = imagesIn(folder, list);
+  for (const { file, path } of files)
+    if (!existsSync(path)) refuse(folder, `${file} is missing`, `copy the file there, or ${OTHER_BACKUP}`);
+  const { checks, notes } = await (options.isSalvage
+    ? salvage(folder, options)
+    : precheck(folder, examined, options));
+  const images = files.map((file, index) => {
+    const store = newestImage(file, checks[index]!.damaged, later);
+    const isPadded = file.sizeBytes !== undefined;
+    return {
+      vbd: { name: file.disk, format: formatOf(file.file), sizeBytes: store.sizeBytes, isPadded },
+      store,
+    };
+  });
+  return {
+    described: {
+      domain: list.domain,
+      name: list.name,
+      point,
+      takenAt,
+      generation,
+      hypervisor,
+      memoryBytes,
+      config,
+    },
+    images,
+    checks,
+    notes: [...notes, ...doubtedTexts(list), ...checks.flatMap((check) => doubtsOf(folder, list, check))],
+  };
+}
+
+/** Opens the first of `states`. Damage that only affects other states does not matter. */
+async function openOlder(
+  folder: string,
+  states: readonly OlderState[],
+  { examined, later, ...options }: Opening,
+): Promise<Opened> {
+  const [state, { list }, isSalvage] = [states[0]!, examined, options.isSalvage === true];
+  if (examined.state === "damaged" && !isSalvage) await refuseDamaged(folder, options);
+  const images: Opened["images"] = [];
+  for (const disk of state.vbds) {
+    const store = await olderImage(folder, { list, states, disk, isSalvage }, later).catch(
+      (error: unknown) =>
+        error instanceof StorageError ? refuseDamaged(folder, options) : Promise.reject(error),
+    );
+    const vbd = { name: disk.name, format: formatOf(disk.file), sizeBytes: disk.sizeBytes, isPadded: false };
+    images.push({ vbd, store });
+  }
+  const notes = isSalvage ? (await salvage(folder, options)).notes : [listProblemOf(examined) ?? []].flat();
+  const doubted = state.vbds.flatMap(({ file, doubted = [] }) => doubtedText(file, doubted));
+  return { described: state, images, checks: [], notes: [...notes, ...doubted] };
 }
 
 /** Whether the daemon created this folder to keep the disks that a restore replaced. It then contains links. */
@@ -181,16 +262,24 @@ async function precheck(
   return { checks, notes: [listProblemOf(examined) ?? []].flat() };
 }
 
-async function salvage(folder: string, pace: ReadPace): Promise<Checked> {
-  const check = await checkFolder(folder, pace);
+async function salvage(folder: string, options: FolderOptions): Promise<Checked> {
+  const check = await checkFolder(folder, options);
   return {
     checks: check.files,
-    notes: damageTexts(check).map((text) => `salvaged, so the VM may have wrong data: ${text}`),
+    notes: (await allDamage(folder, check, options)).map(
+      (text) => `salvaged, so the VM may have wrong data: ${text}`,
+    ),
   };
 }
 
-async function refuseDamaged(folder: string, pace: ReadPace): Promise<never> {
-  const damage = damageTexts(await checkFolder(folder, pace));
+/** The older states are checked only if the user wants one. */
+async function allDamage(folder: string, check: FolderCheck, options: FolderOptions): Promise<string[]> {
+  const older = options.point === undefined ? [] : (await checkHistory(folder, check, options)).damage;
+  return [...damageTexts(check), ...older];
+}
+
+async function refuseDamaged(folder: string, options: FolderOptions): Promise<never> {
+  const damage = await allDamage(folder, await checkFolder(folder, options), options);
   if (damage.length === 0)
     refuse(
       folder,

@@ -13,30 +13,44 @@ import { type FolderFile, openSums } from "../../data/backup/folder-files.ts";
 import { readImage } from "../../data/backup/image-blocks.ts";
 import type { CloseLater } from "../../system/closing.ts";
 
+/** `salvaged`: damaged ranges that the user accepts. Reads return their bytes, or zeroes if they are unreadable. */
+export function newestImage(
+  file: FolderFile,
+  salvaged: readonly ByteRange[],
+  later: CloseLater,
+): RestoredImage {
+  const sizeBytes = file.sizeBytes ?? Math.max(file.bytesMin, sizeOfPath(file.path));
+  const sums = file.sums && later(openSums(file.sums));
+  // A qcow2 image's checksums cover its maximum file size. Grow them in case the user has enlarged an image.
+  sums?.grow(sizeBytes, { isZero: false });
+  for (const { offset, length } of salvaged) sums?.forget(blocksTouched(offset, length));
+  const merged = mergedImage(file, sums?.sizeBytes ?? sizeBytes, later);
+  const store = sums ? new SummedStore(merged, sums, { what: file.path }) : merged;
+  return new RestoredImage(store, { sizeBytes, salvaged });
+}
+
+/** Opens the image with the changes that are not merged into it yet. Checks nothing. */
+export function mergedImage({ path, changes }: FolderFile, sizeBytes: number, later: CloseLater): BlockStore {
+  // The state that a restore has replaced may include a device that the VM no longer uses.
+  const isDevice = statSync(path).isBlockDevice();
+  const image = later(
+    isDevice ? DeviceBlockStore.open(path, { sizeBytes, readOnly: true }) : readImage(path, sizeBytes),
+  );
+  return changes ? new ChangedImage(image, later(new Changes(changes.path, { isSalvage: true }))) : image;
+}
+
 export class RestoredImage extends ReadOnlyStore {
   /** True once a read has failed, or has met a block that differs from its checksum. */
   hasFailed = false;
   readonly #store: BlockStore;
   readonly #salvaged: readonly ByteRange[];
 
-  /** `salvaged`: damaged ranges that the user accepts. Reads return their bytes, or zeroes if they are unreadable. */
-  constructor(file: FolderFile, salvaged: readonly ByteRange[], later: CloseLater) {
-    const { path, changes } = file;
-    super(file.sizeBytes ?? Math.max(file.bytesMin, sizeOfPath(path)));
-    const sums = file.sums && later(openSums(file.sums));
-    // A qcow2 image's checksums cover its maximum file size. Grow them in case the user has enlarged an image.
-    sums?.grow(this.sizeBytes, { isZero: false });
-    for (const { offset, length } of salvaged) sums?.forget(blocksTouched(offset, length));
-    const { sizeBytes } = sums ?? this;
-    // The state that a restore has replaced may include a device that the VM no longer uses.
-    const isDevice = statSync(path).isBlockDevice();
-    const image = later(
-      isDevice ? DeviceBlockStore.open(path, { sizeBytes, readOnly: true }) : readImage(path, sizeBytes),
-    );
-    const merged = changes
-      ? new ChangedImage(image, later(new Changes(changes.path, { isSalvage: true })))
-      : image;
-    this.#store = sums ? new SummedStore(merged, sums, { what: path }) : merged;
+  constructor(
+    store: BlockStore,
+    { sizeBytes, salvaged }: { sizeBytes: number; salvaged: readonly ByteRange[] },
+  ) {
+    super(sizeBytes);
+    this.#store = store;
     this.#salvaged = salvaged;
   }
 

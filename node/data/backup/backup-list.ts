@@ -8,6 +8,7 @@ import { existsSync, statSync } from "node:fs";
 import { rm, stat } from "node:fs/promises";
 import { join } from "node:path";
 import { z } from "zod";
+import { parseKeep } from "../../../protocol/retention.ts";
 import { BLOCK_SIZE_BYTES } from "../../../protocol/units.ts";
 import { errnoOf } from "../../../storage/errors.ts";
 import { SumSeal } from "../../../storage/sums/sum-seal.ts";
@@ -17,8 +18,8 @@ import { formatSize } from "../../system/sizes.ts";
 
 export const LIST = "backup.json";
 const SPARE = `${LIST}.spare`;
-/** A VM's settings have at most 2^20 characters, and JSON writes at most six bytes for one. */
-const LIST_BYTES_MAX = 8 << 20;
+/** The list has the VM's settings once for each state. Those of a libvirt VM usually take about 30 KiB. */
+export const LIST_BYTES_MAX: number = 64 << 20;
 
 const ImageName = z.string().regex(/^[\w.-]+\.(?:raw|qcow2)$/);
 
@@ -89,12 +90,42 @@ const NextBackup = z.object({
 });
 export type NextBackup = z.infer<typeof NextBackup>;
 
+/** `savedBlocks`: how many blocks its undo log has at least. Without any, there is no file. */
+const OlderDisk = z.object({
+  name: z.string(),
+  file: ImageName,
+  sizeBytes: z.int().min(BLOCK_SIZE_BYTES),
+  savedBlocks: z.int().min(0),
+  doubted: FileSums.shape.doubted,
+});
+export type OlderDisk = z.infer<typeof OlderDisk>;
+
+/** A state before that of the images. `id` is a part of the names of its undo logs. */
+const OlderState = z
+  .object(described)
+  .omit({ sums: true })
+  .extend({
+    id: z.string().regex(/^\d{8}T\d{6}-[0-9a-f]{8}$/),
+    domain: z.string(),
+    name: z.string(),
+    vbds: z.array(OlderDisk),
+  });
+export type OlderState = z.infer<typeof OlderState>;
+
+/** `keep`: the last rule that a user has given. `states`: oldest first. */
+const History = z.object({
+  keep: z.string().refine((text) => parseKeep(text) !== undefined),
+  states: z.array(OlderState),
+});
+export type History = z.infer<typeof History>;
+
 const BackupList = z.looseObject({
   domain: z.string(),
   name: z.string(),
   ...z.object(described).partial().shape,
   vbds: z.array(Image),
   next: NextBackup.optional(),
+  history: History.optional(),
 });
 export type BackupList = z.infer<typeof BackupList>;
 
@@ -128,12 +159,15 @@ export async function readList(folder: string): Promise<BackupList | "damaged" |
 /** Returns a warning for each image that has blocks which a check of the VM had put in doubt. */
 export function doubtedTexts(list: BackupList): string[] {
   return Object.entries((list.next ?? list).sums?.files ?? {}).flatMap(([file, { doubted = [] }]) =>
-    doubted.length === 0
-      ? []
-      : [
-          `${formatSize(doubted.length * BLOCK_SIZE_BYTES)} of ${file}, from byte ${doubted[0]}, may be damaged: a check of the VM had found a conflict there before this backup`,
-        ],
+    doubtedText(file, doubted),
   );
+}
+
+export function doubtedText(file: string, doubted: readonly number[]): string[] {
+  if (doubted.length === 0) return [];
+  return [
+    `${formatSize(doubted.length * BLOCK_SIZE_BYTES)} of ${file}, from byte ${doubted[0]}, may be damaged: a check of the VM had found a conflict there before this backup`,
+  ];
 }
 
 export function listProblemOf({ state }: ExaminedList): string | undefined {
@@ -155,7 +189,8 @@ async function examineFile(path: string): Promise<ExaminedList | "foreign"> {
   }
   try {
     // The decoder drops a byte order mark, which an editor may have added.
-    const asStored = JSON.parse(new TextDecoder().decode(bytes)) as BackupList;
+    const { disks, ...fields } = JSON.parse(new TextDecoder().decode(bytes));
+    const asStored = (disks === undefined ? fields : { ...fields, vbds: disks }) as BackupList;
     const list = BackupList.parse(asStored);
     const { sums } = list.next ?? list;
     // The keys `sums` and `next` may themselves be corrupted.
@@ -185,7 +220,9 @@ export function listText(list: BackupList): string {
   const stored = structuredClone(list);
   const { sums } = stored.next ?? stored;
   if (sums !== undefined) sums.listSha256 = sha256Of(list);
-  return `${JSON.stringify(stored, null, 2)}\n`;
+  // The merge of an earlier release would break the older states. Such a release refuses a list without `vbds`.
+  const { vbds: disks, ...fields } = stored;
+  return `${JSON.stringify(stored.history ? { ...fields, disks } : stored, null, 2)}\n`;
 }
 
 export async function writeList(folder: string, list: BackupList): Promise<void> {
@@ -200,6 +237,11 @@ export async function writeList(folder: string, list: BackupList): Promise<void>
 export function stampOf(path: string): string | undefined {
   const found = statSync(path, { bigint: true, throwIfNoEntry: false });
   return found && `${found.size} ${found.mtimeNs}`;
+}
+
+/** Returns the list's time as a part of a file's name. */
+export function timeInName({ takenAt = new Date().toISOString() }: BackupList): string {
+  return takenAt.replaceAll(/[^\dT]/g, "").slice(0, 15);
 }
 
 export function formatOf(file: string): "raw" | "qcow2" {

@@ -21,7 +21,7 @@ export const MIB = 1 << 20;
 type Disk = { bytes: Buffer; changed: BlockBitmap };
 
 /** `beforeCommit` runs when all is read. The other fields replace what the daemon would say. */
-type Run = Partial<Backup> & { isWhole?: boolean; nowMs?: number; beforeCommit?(): void };
+type Run = Partial<Backup> & { isWhole?: boolean; nowMs?: number; keep?: string; beforeCommit?(): void };
 
 export class ServedDisks {
   readonly disks = new Map<string, Disk>();
@@ -65,7 +65,7 @@ export class ServedDisks {
   /** Does what `sojourn backup --to` does. Returns the notes for the user. */
   async backUp(
     path: string,
-    { isWhole, nowMs = Date.now(), beforeCommit, ...told }: Run = {},
+    { isWhole, nowMs = Date.now(), keep, beforeCommit, ...told }: Run = {},
   ): Promise<string[]> {
     const folder = await BackupFolder.open(path);
     const sockets = mkdtempSync(join(tmpdir(), "sj-nbd-"));
@@ -77,7 +77,7 @@ export class ServedDisks {
       const since = isWhole ? undefined : folder.base?.point;
       const backup = { ...this.#next(socketPath), ...(since !== undefined && { since }), ...told };
       folder.spareNewer(backup);
-      await folder.read(backup);
+      await folder.read(backup, keep);
       beforeCommit?.();
       const notes = await folder.commit(backup);
       for (const disk of this.disks.values()) disk.changed = new BlockBitmap(disk.changed.blockCount);
