@@ -29,6 +29,10 @@ export function parseKeep(text: string): Keep | undefined {
   return isRepeated || keep.reduce((sum, { count }) => sum + count, 0) > KEPT_STATES_MAX ? undefined : keep;
 }
 
+export function keepText(keep: Keep): string {
+  return keep.map(({ count, unit }) => `${count}${unit}`).join();
+}
+
 /**
  * Returns the states to keep. Each part of the rule keeps the last state of each of its latest periods that have one.
  * While a part has fewer periods than it may keep, the oldest state stays too. `localMsOf` adds the time zone's offset.

@@ -44,10 +44,10 @@ const side: FolderSide = {
       });
       return warnings.length === 0 ? backup : { ...backup, notes: [...warnings, ...(backup.notes ?? [])] };
     }),
-  open: (folder, { isSalvage }) =>
+  open: (folder, options) =>
     outcomeOf(async () => {
       await withoutDatabase;
-      source = await openFolder(await lastingPath(folder), later, { dataDir, isSalvage });
+      source = await openFolder(await lastingPath(folder), later, { ...options, dataDir });
     }),
   offer: async (socketPath) => void later({ close: offerFile(socketPath, source!) }),
   refuseDamaged: () => outcomeOf(async () => source?.refuseDamaged()),

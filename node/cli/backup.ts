@@ -1,18 +1,17 @@
 /** `sojourn backup`: lets a backup program read one snapshot of all of a VM's disks, or writes them to a folder. */
 
-import { spawn } from "node:child_process";
-import { once } from "node:events";
-import { parse } from "node:path";
-import type { Command } from "commander";
+import { type Command, InvalidArgumentError, Option } from "commander";
+import { KEEP_RULE, keepText, parseKeep } from "../../protocol/retention.ts";
 import type { Backup, FolderBackup } from "../contract/api.ts";
-import { pointId, reading, recorded, type Wish, type Work, wholeWarnings } from "../contract/backup-steps.ts";
+import { reading, recorded, type Wish, type Work, wholeWarnings } from "../contract/backup-steps.ts";
 import type { ControlClient } from "../contract/client.ts";
-import { NodeError } from "../errors/errors.ts";
 import { formatSize } from "../system/sizes.ts";
 import { type ApiOptions, addApiCommand, printResult, withClient } from "./command.ts";
+import { formatCount } from "./format.ts";
 import { locate, pathOn } from "./other-host.ts";
-import { formatFields, printable, UsageError } from "./output.ts";
+import { printable, UsageError } from "./output.ts";
 import { ProgressLine } from "./progress-line.ts";
+import { forEachDisk, freezeText, pointText, readFolder, untilInterrupted, warn } from "./served-disks.ts";
 
 type BackupOptions = ApiOptions & {
   point?: string;
@@ -24,15 +23,24 @@ type BackupOptions = ApiOptions & {
   check?: boolean;
   quiesce?: boolean;
   forget?: boolean;
+  keep?: string;
+  from?: string;
 };
+
 export function addBackup(program: Command): void {
   addApiCommand(program, "backup", {
     summary:
       "back up a snapshot of a VM's disks while it runs, from this host's replica or from the VM itself",
     example: "sojourn backup web --to /backup/web",
   })
-    .argument("<vm>", "name or id")
+    .argument("[vm]", "name or id")
     .option("--to <folder>", "keep an image of each disk there; the next time, only what has changed is read")
+    .option("--keep <rule>", "with --to: from now on keep older states, such as 7d,4w,6m; 1 keeps only the newest", keepRule)
+    .addOption(
+      new Option("--from <folder>", "serve a state of that backup folder instead of a VM; needs no daemon").conflicts([
+        ...["to", "since", "quiesce", "forget"],
+      ]),
+    )
     .option("--on <host>", "with --to: back up that host's replica, into a folder of that host")
     .option(
       "--run <command>",
@@ -40,7 +48,7 @@ export function addBackup(program: Command): void {
     )
     .option(
       "--point <point>",
-      "this recovery point of this host's replica, however old it is (default: the newest)",
+      "this recovery point of this host's replica, however old it is; with --from, a point or a date (default: the newest)",
     )
     .option(
       "--replace-newer",
@@ -60,8 +68,8 @@ export function addBackup(program: Command): void {
     )
     .option("--forget", "make no backup, and stop reporting this VM's backups so far as old or failed")
     .addHelpText("after", "\nWithout --to and --run, it serves the disks over NBD, read-only, until Ctrl-C.")
-    .action((domain: string, options: BackupOptions) => {
-      const { to, run, point, since, quiesce } = options;
+    .action((domain: string | undefined, options: BackupOptions) => {
+      const { to, run, point, since, quiesce, from } = options;
       if (to !== undefined && run !== undefined) throw new UsageError("use either --to or --run");
       if (to !== undefined && since !== undefined)
         throw new UsageError(
@@ -70,11 +78,23 @@ export function addBackup(program: Command): void {
       if (to === undefined && options.replaceNewer) throw new UsageError("--replace-newer needs --to");
       if (to === undefined && options.on !== undefined) throw new UsageError("--on needs --to");
       if (to === undefined && options.check) throw new UsageError("--check needs --to");
+      if (to === undefined && options.keep !== undefined) throw new UsageError("--keep needs --to");
+      if (from === "") throw new UsageError("--from is empty");
       if (to === "" || run === "") throw new UsageError(`--${to === "" ? "to" : "run"} is empty`);
       if (options.forget && [to, run, point, since, quiesce].some((each) => each !== undefined))
         throw new UsageError("--forget makes no backup, so it takes no other option");
+      if (from !== undefined && domain !== undefined)
+        throw new UsageError("--from takes no VM: the folder says whose backup it has");
+      if (from !== undefined) return readFolder(from, options);
+      if (domain === undefined) throw new UsageError("name the VM to back up");
       return withClient(options, (client) => backUp(client, { domain, point, since, quiesce }, options));
     });
+}
+
+function keepRule(text: string): string {
+  const keep = parseKeep(text);
+  if (keep === undefined) throw new InvalidArgumentError(KEEP_RULE);
+  return keepText(keep);
 }
 
 async function backUp(client: ControlClient, request: Wish, options: BackupOptions): Promise<void> {
@@ -115,13 +135,14 @@ async function toFolder(
   domain: string,
   options: BackupOptions & { to: string },
 ): Promise<void> {
-  const { to, on: onHost, point, quiesce, check, replaceNewer } = options;
+  const { to, on: onHost, point, quiesce, check, replaceNewer, keep } = options;
   const request = {
     domain,
     ...(point !== undefined && { point }),
     ...(quiesce && { quiesce }),
     ...(check && { check }),
     ...(replaceNewer && { replaceNewer }),
+    ...(keep !== undefined && { keep }),
   };
   const { ownerName, hasCopy } = await locate(client, domain);
   const there = onHost ?? (hasCopy ? undefined : ownerName);
@@ -135,70 +156,15 @@ async function toFolder(
     return backUpToFolder(client, { ...request, folder: to }, { onEvent, onChecked: () => line.end(), warn });
   };
   const backup = await run().finally(() => line.end());
-  const { folder, since, readBytes, notes } = backup;
+  const { folder, since, readBytes, notes, olderStates = [] } = backup;
+  const older = olderStates.length === 0 ? "" : `; it keeps ${formatCount(olderStates.length, "older state")}`;
   const what = since === undefined ? "the whole disks" : `what has changed since ${printable(since)}`;
   if (!options.json) warn(notes);
   printResult(
     options,
     backup,
     () =>
-      `${printable(folder)} has ${pointText(backup)}; read ${what}, ${formatSize(readBytes)}${freezeText(backup)}\n`,
+      `${printable(folder)} has ${pointText(backup)}; read ${what}, ${formatSize(readBytes)}${freezeText(backup)}${older}\n`,
   );
 }
 
-function warn(notes: readonly string[] = []): void {
-  for (const note of notes) process.stderr.write(`sojourn: ${printable(note)}\n`);
-}
-
-/** Returns the disks and their base images. An image refers to its base by the file name `NAME.FORMAT`. */
-function disksOf({ vbds, layers = [] }: Backup): Omit<Backup["vbds"][number], "changedBytes">[] {
-  const bases = layers.filter(({ isBase }) => isBase);
-  return [...vbds, ...bases.map((layer) => ({ ...layer, name: parse(layer.file).name }))];
-}
-
-function forEachDisk(command: string): Work {
-  return async (backup) => {
-    const { name: domain, point, takenAt } = backup;
-    for (const { name, format, uri, sizeBytes } of disksOf(backup)) {
-      const env = {
-        ...process.env,
-        URI: uri,
-        VBD: name,
-        FORMAT: format,
-        SIZE: String(sizeBytes),
-        POINT: point,
-        POINT_ID: pointId({ point, takenAt }),
-      };
-      // With `pipefail`, the command fails if the NBD reader fails, even if the rest of the pipe succeeds.
-      const child = spawn("bash", ["-e", "-o", "pipefail", "-c", command], { stdio: "inherit", env });
-      const [code, signal] = (await once(child, "exit")) as [number | null, string | null];
-      if (code !== 0)
-        throw new NodeError("BACKUP_CUT_SHORT", {
-          domain,
-          reason: `the command for ${name} ended with ${signal ?? `exit code ${code}`}`,
-        });
-    }
-  };
-}
-
-function untilInterrupted(options: ApiOptions): Work {
-  return async (backup, signal) => {
-    const stopped = Promise.race(["SIGINT", "SIGTERM"].map((name) => once(process, name, { signal })));
-    const disks = formatFields(disksOf(backup).map(({ name, uri }) => [name, uri]));
-    printResult(
-      options,
-      backup,
-      () => `serving ${pointText(backup)}, read-only, until Ctrl-C${freezeText(backup)}\n${disks}`,
-    );
-    await stopped;
-  };
-}
-
-function freezeText({ isFrozen, notFrozen }: Backup | FolderBackup): string {
-  if (isFrozen === undefined) return "";
-  return `; its file systems were ${isFrozen ? "" : "not "}frozen${notFrozen === undefined ? "" : `: ${printable(notFrozen)}`}`;
-}
-
-function pointText({ name, point, takenAt }: Backup | FolderBackup): string {
-  return `point ${point} of ${printable(name)} (${takenAt.slice(0, 19).replace("T", " ")} UTC)`;
-}

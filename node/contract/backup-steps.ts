@@ -13,7 +13,19 @@ export type Wish = {
   since?: string | undefined;
   quiesce?: boolean | undefined;
 };
-export type Work = (backup: Backup, signal: AbortSignal) => Promise<void>;
+export type Work<Served = Backup> = (backup: Served, signal: AbortSignal) => Promise<void>;
+
+type ServedFile = Pick<Backup["vbds"][number], "format" | "sizeBytes" | "uri">;
+
+/** The disks that the daemon serves of a VM, or the command of a backup folder. */
+export type ServedState = Pick<Backup, "name" | "point" | "takenAt" | "isFrozen" | "notFrozen" | "notes"> & {
+  vbds: readonly (ServedFile & { name: string })[];
+  layers?: readonly (ServedFile & { file: string; isBase: boolean })[];
+};
+
+export function nbdUri(exportName: string, socketPath: string): string {
+  return `nbd+unix:///${exportName}?socket=${encodeURIComponent(socketPath).replaceAll("%2F", "/")}`;
+}
 
 /** Runs a backup, and tells the daemon how it has ended, for `show`, `status` and the metrics. */
 export async function recorded<Made extends Backup & { folder?: string }>(

@@ -11,7 +11,7 @@ export type FolderSide = {
   /** Sends the notice `progress` while it checks the folder. */
   backUp(request: Api["backup-to"]["params"]): Promise<Outcome<FolderBackup>>;
   /** Opens the folder for a restore. */
-  open(folder: string, options: { isSalvage: boolean }): Promise<Outcome<void>>;
+  open(folder: string, options: { isSalvage: boolean; point?: string }): Promise<Outcome<void>>;
   /** Serves the open folder to the data process. */
   offer(socketPath: string): Promise<void>;
   /** After a failed restore: fails with a list of the folder's damage, if a read has met some. */

@@ -1,6 +1,7 @@
 /** Serves a snapshot or a recovery point of a VM to backup programs on this host. */
 
 import type { ApiHandlers, Backup } from "../../contract/api.ts";
+import { nbdUri } from "../../contract/backup-steps.ts";
 import { NodeError } from "../../errors/errors.ts";
 import type { BackupRequest, ServedPoint } from "../../ipc/reader-side.ts";
 import type { ApiDeps } from "../deps.ts";
@@ -78,8 +79,7 @@ function baseOf(since: string): Pick<BackupRequest, "since" | "sinceAtMs"> {
 }
 
 export function backupOf({ atMs, vbds, layers, ...served }: ServedPoint): Backup {
-  const socket = encodeURIComponent(served.socketPath).replaceAll("%2F", "/");
-  const uriOf = (name: string): string => `nbd+unix:///${name}?socket=${socket}`;
+  const uriOf = (name: string): string => nbdUri(name, served.socketPath);
   return {
     ...served,
     takenAt: new Date(atMs).toISOString(),

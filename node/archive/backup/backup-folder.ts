@@ -21,6 +21,7 @@ import { toType } from "../../../protocol/command-text.ts";
 import { messageOf } from "../../../protocol/errors.ts";
 import { baseNameOf } from "../../../protocol/layers.ts";
 import { isSameLineage } from "../../../protocol/lineage.ts";
+import { keepText, parseKeep } from "../../../protocol/retention.ts";
 import { errnoOf, isDiskFull, spaceLimitOf } from "../../../storage/errors.ts";
 import { syncDirectoryOf } from "../../../storage/files/byte-file.ts";
 import { SpaceMeter, spaceAt } from "../../../storage/files/free-space.ts";
@@ -342,7 +343,7 @@ export class BackupFolder {
       const thinned = await writer.thinned({ keep: this.#keep!, states: before.states }, { takenAt });
       this.#notes.push(...writer.notes);
       // With one state, the folder is a plain one again.
-      const history = thinned.keep === "1" ? undefined : thinned;
+      const history = keepText(parseKeep(thinned.keep)!) === "1" ? undefined : thinned;
       if (!isDeepStrictEqual(history, before)) await this.#write({ ...list, history });
     }
     await removeUnusedLogs(this.path, this.#list!);

@@ -43,6 +43,7 @@ export async function backUpToFolder(
     folder: made.folder,
     readBytes: made.readBytes,
     checkedBytes: made.checkedBytes,
+    ...(made.olderStates && { olderStates: made.olderStates }),
     ...(notes.length > 0 && { notes }),
   };
 }
@@ -64,8 +65,9 @@ async function fill(
   const backup = await reading(daemon, { ...request, since }, async (served) => {
     listener.warn(wholeWarnings(since, served));
     if (!request.replaceNewer) folder.spareNewer(served);
-    readBytes = await folder.read(served);
+    readBytes = await folder.read(served, request.keep);
   });
   const notes = [...(backup.notes ?? []), ...(await folder.commit(backup))];
-  return { ...backup, notes, folder: folder.path, readBytes, checkedBytes };
+  const olderStates = folder.states.slice(0, -1);
+  return { ...backup, notes, folder: folder.path, readBytes, checkedBytes, ...(olderStates.length > 0 && { olderStates }) };
 }

@@ -3,7 +3,7 @@
 import { z } from "zod";
 import { bandwidth, domainParams, name, noParams, path, reference } from "../fields.ts";
 import { method, TO_NAMED_HOST, TO_OWNER } from "../method.ts";
-import { BackupRecord, FolderBackup, Restored, RestoreNews } from "../schemas/backups.ts";
+import { BackupRecord, FolderBackup, KeepRule, Restored, RestoreNews } from "../schemas/backups.ts";
 import { Protection } from "../schemas/replication.ts";
 
 export const backupMethods = {
@@ -31,10 +31,11 @@ export const backupMethods = {
       quiesce: z.boolean().describe("fail unless the guest's file systems are frozen").exactOptional(),
       check: z.boolean().describe("check and mend the whole folder, not only a slice").exactOptional(),
       replaceNewer: z.boolean().describe("replace the folder's backup even if it is newer").exactOptional(),
+      keep: KeepRule.exactOptional(),
     }),
     event: FolderBackup.pick({ checkedBytes: true }),
     result: FolderBackup,
-    audited: ["folder", "point", "quiesce", "check", "replaceNewer"],
+    audited: ["folder", "point", "quiesce", "check", "replaceNewer", "keep"],
     forwarded: TO_OWNER,
   }),
   /** Says how up to date the replicas of one of this host's VMs are. A replica's host asks this before a backup. */
@@ -81,7 +82,7 @@ export const backupMethods = {
         domain: reference,
         from: path.exactOptional(),
         daemonReads: z
-          .strictObject({ isSalvage: z.boolean().describe("accept a damaged backup") })
+          .strictObject({ isSalvage: z.boolean().describe("accept a damaged backup"), point: reference.describe("a state of the folder: its point or its date").exactOptional() })
           .describe("the daemon opens the folder `from`")
           .exactOptional(),
         point: reference.exactOptional(),

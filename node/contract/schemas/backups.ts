@@ -1,6 +1,7 @@
 /** Schemas of restores, and of what is known of past backups. */
 
 import { z } from "zod";
+import { KEEP_RULE, KEPT_STATES_MAX, parseKeep } from "../../../protocol/retention.ts";
 import { Backup } from "./trials.ts";
 import { Bytes, Seconds, Time } from "./values.ts";
 
@@ -21,6 +22,18 @@ export const Restored = z.strictObject({
 });
 export type Restored = z.infer<typeof Restored>;
 
+export const KeepRule = z
+  .string()
+  .max(64)
+  .refine((text) => parseKeep(text) !== undefined, KEEP_RULE)
+  .describe("which older states the folder keeps from now on, such as 7d,4w,6m");
+
+/** The states of a backup folder, oldest first. */
+export const FolderStates = z
+  .array(z.strictObject({ point: z.string().max(256), takenAt: Time }))
+  .max(2 * KEPT_STATES_MAX)
+  .readonly();
+
 /** The result of a backup into a folder. */
 export const FolderBackup = Backup.pick({
   domain: true,
@@ -36,6 +49,7 @@ export const FolderBackup = Backup.pick({
   folder: z.string(),
   readBytes: Bytes,
   checkedBytes: Bytes.describe("how much of the folder's earlier backup was checked"),
+  olderStates: FolderStates.describe("absent if the folder has only this backup").exactOptional(),
 });
 export type FolderBackup = z.infer<typeof FolderBackup>;
 
