@@ -36,7 +36,7 @@ import { SingleCopyDomains } from "./api/status/single-copy-domains.ts";
 import type { NodeConfig } from "./config/config.ts";
 import type { Doubt } from "./config/config-doubts.ts";
 import { allowedHostsFile, keyFile, tokenFile } from "./config/data-folder.ts";
-import { doubtsOfHooks } from "./config/hooks-folder.ts";
+import { hooksFolder, doubtsOfHooks } from "./config/hooks-folder.ts";
 import { type HostPaths, hostPaths } from "./config/host-paths.ts";
 import { listenMultiaddrs, parseListen } from "./config/listen.ts";
 import { doubtsOfPrograms, refuseOpenKernels } from "./config/open-programs.ts";
@@ -360,6 +360,7 @@ function buildApi(host: Host, built: DaemonDeps, { usableKinds, doubts }: Known)
   const { hostId } = identity;
   const { hostName } = names;
   const http = new HttpInterface(config);
+  const background: Parameters<ApiDeps["runWhileUp"]>[0][] = [];
   const deps: ApiDeps = {
     ...names,
     migrationsAtOnceMax: config.migration.atOnceMax,
@@ -413,6 +414,8 @@ function buildApi(host: Host, built: DaemonDeps, { usableKinds, doubts }: Known)
       ...(await doubtsOfPrograms(config)),
     ],
     checkKernels: (domain) => refuseOpenKernels(config, domain),
+    hooksFolder: hooksFolder(config),
+    runWhileUp: (work) => void background.push(work),
     stop: () => stopped.resolve(),
   };
   const handlers = apiHandlers(deps);
@@ -448,10 +451,11 @@ function buildApi(host: Host, built: DaemonDeps, { usableKinds, doubts }: Known)
       await socket.start();
       built.maintain.start(work);
       notifier.wake();
+      for (const each of background) each.start();
       await http.start({ handlers, audit, ...httpDeps(host, deps) });
     },
     stop: async () => {
-      await Promise.all([notifier.stop(), built.maintain.stop()]);
+      await Promise.all([notifier, built.maintain, ...background].map((each) => each.stop()));
       restarts.stop();
       commands.stop();
       taker.stop();

@@ -1,5 +1,7 @@
 /** The labels of hosts and VMs, the rules that use them, and the records in which they travel (LABELS.md). */
 
+import type { BackupSchedule } from "./backup-schedule.ts";
+
 /** The libp2p protocol on which two hosts compare their records, and the gossip topic for new ones. */
 export const LABELS_PROTOCOL = "/sojourn/labels/1.0.0";
 
@@ -41,6 +43,8 @@ export type DomainLabels = {
   home?: Home;
   /** The home that the VM had when a rolling maintenance moved it. It is the home again when the VM is back. */
   earlierHome?: Home;
+  /** `none`: a user has ended the schedule, so `backup --all` leaves the VM out. */
+  backup?: BackupSchedule | "none";
 };
 
 /** Dates a change of a VM's labels: the VM's generation, and the time by the clock of its host. */

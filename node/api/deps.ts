@@ -36,6 +36,7 @@ export type ApiDeps = {
   self: string;
   hostName: string;
   dataDir: string;
+  hooksFolder: string;
   migrationsAtOnceMax: number;
   /** The default replication of new VMs. `on`: the names of the hosts that get a replica. */
   protectByDefault: { on: readonly string[]; everyMs: number; keep: number };
@@ -112,5 +113,7 @@ export type ApiDeps = {
   hypervisors(): Promise<readonly string[]>;
   /** Calls `listener` whenever the VM's migration makes progress. Returns a function that removes the listener. */
   onProgress(domain: string, listener: (progress: MigrationSummary) => void): () => void;
+  /** Has the daemon start this work when it answers commands, and stop it before it ends. */
+  runWhileUp(work: { start(): void; stop(): Promise<void> }): void;
   stop(): void;
 };

@@ -8,6 +8,10 @@ import { backupHandlers } from "./backups/backup-methods.ts";
 import { folderBackupHandlers } from "./backups/folder-backups.ts";
 import { LastBackups, lastBackupHandlers } from "./backups/last-backups.ts";
 import { restoreHandlers } from "./backups/restore-methods.ts";
+import { afterBackupHandler } from "./backups/after-backup.ts";
+import { BackupPlaces } from "./backups/backup-places.ts";
+import { BackupRuns } from "./backups/backup-runs.ts";
+import { scheduleHandlers } from "./backups/schedule-methods.ts";
 import { checkHandlers } from "./checks/check-methods.ts";
 import { accessHandlers } from "./cluster/access-methods.ts";
 import { allowHandlers } from "./cluster/allow-methods.ts";
@@ -70,6 +74,10 @@ export function apiHandlers(deps: ApiDeps): ApiHandlers {
     ...withReplicas,
     ...status,
   });
+  const places = new BackupPlaces(deps);
+  const steps = { ...backupHandlers(deps), ...withBackups, "after-backup": afterBackupHandler(deps, places) };
+  const runs = new BackupRuns(deps, places, steps);
+  deps.runWhileUp(runs);
   return forwardingWithTypedNames(deps, {
     ...hostHandlers(deps),
     ...memberHandlers(deps, inventories),
@@ -85,8 +93,9 @@ export function apiHandlers(deps: ApiDeps): ApiHandlers {
     ...allowHandlers(deps),
     ...labelHandlers(deps),
     ...drainHandlers(deps),
-    ...backupHandlers(deps),
-    ...folderBackupHandlers(deps, { ...backupHandlers(deps), ...withBackups }),
+    ...steps,
+    ...folderBackupHandlers(deps, steps),
+    ...scheduleHandlers(deps, { places, runs, backups }),
     ...consoleHandlers(deps),
     ...checkHandlers(deps),
     ...restoreHandlers(deps, replicationHandlers(deps)),

@@ -1,6 +1,7 @@
 /** `sojourn allow`: decides which other hosts may command the VMs of this one. */
 
 import { type Command, InvalidArgumentError, Option } from "commander";
+import { lastingPath } from "../config/typed-paths.ts";
 import type { AllowedHost, HostCommand, NamedHost } from "../contract/api.ts";
 import type { ControlClient } from "../contract/client.ts";
 import { namedHost } from "../contract/named-host.ts";
@@ -11,7 +12,7 @@ import { printable, UsageError } from "./output.ts";
 const COMMANDS: readonly HostCommand[] = ["start", "stop", "migrate", "cancel"];
 
 type Changed = AllowedHost | NamedHost;
-type AllowOptions = ApiOptions & { only?: HostCommand[]; maintain?: true; admin?: true; withdraw?: boolean };
+type AllowOptions = ApiOptions & { only?: HostCommand[]; maintain?: true; admin?: true; withdraw?: boolean; folder?: string };
 
 export function addAllow(program: Command): void {
   addApiCommand(program, "allow", {
@@ -30,6 +31,9 @@ export function addAllow(program: Command): void {
       new Option("--maintain", "let it reboot or service this host with `sojourn maintain`").conflicts(
         "withdraw",
       ),
+    )
+    .addOption(
+      new Option("--folder <folder>", "instead of a host: let the schedules of backups write there").conflicts(["only", "maintain", "admin"]),
     )
     .option("--withdraw", "take it back")
     .addHelpText(
@@ -51,7 +55,12 @@ function commands(text: string): HostCommand[] {
 }
 
 async function allow(names: readonly string[], { withdraw, ...options }: AllowOptions): Promise<void> {
-  const { only, maintain, admin } = options;
+  const { only, maintain, admin, folder } = options;
+  if (folder !== undefined && names.length > 0) throw new UsageError("--folder is about this host, and takes no other");
+  if (folder !== undefined) {
+    const params = { folder: await lastingPath(folder), ...(withdraw && { withdraw }) };
+    return withClient(options, async (client) => printResult(options, await client.call("allow-folder", params), formatFolders));
+  }
   if (withdraw && only !== undefined)
     throw new UsageError("--withdraw removes all permissions, and cannot be combined with --only");
   if (names.length === 0 && (withdraw || only !== undefined))
@@ -60,7 +69,10 @@ async function allow(names: readonly string[], { withdraw, ...options }: AllowOp
     throw new UsageError(`--${admin ? "admin" : "maintain"} needs the name of a host`);
   const rights = { ...(only && { only }), ...(maintain && { maintain }), ...(admin && { admin }) };
   await withClient(options, async (client) => {
-    if (names.length === 0) return printResult(options, await client.call("allowed", {}), formatAllowed);
+    if (names.length === 0) {
+      const [rows, folders] = await Promise.all([client.call("allowed", {}), client.call("allowed-folders", {})]);
+      return printResult(options, rows, () => formatAllowed(rows) + (folders.length > 0 ? formatFolders(folders) : ""));
+    }
     const hosts =
       names.length === 1 ? names : await otherHosts(client, names, { onlyAllowed: withdraw === true });
     const rows: Changed[] = [];
@@ -87,6 +99,10 @@ async function otherHosts(
   if (!onlyAllowed) return ids;
   const allowed = await client.call("allowed", {});
   return ids.filter((id) => allowed.some(({ host }) => host === id));
+}
+
+function formatFolders(folders: readonly string[]): string {
+  return `the schedules of backups may write to ${printable(folders.join(", ")) || "no folder"} on this host\n`;
 }
 
 function formatChange(row: Changed): string {

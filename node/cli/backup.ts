@@ -6,24 +6,22 @@ import type { Backup, FolderBackup } from "../contract/api.ts";
 import { reading, recorded, type Wish, type Work, wholeWarnings } from "../contract/backup-steps.ts";
 import type { ControlClient } from "../contract/client.ts";
 import { formatSize } from "../system/sizes.ts";
-import { type ApiOptions, addApiCommand, printResult, withClient } from "./command.ts";
+import { addApiCommand, printResult, withClient } from "./command.ts";
+import { backupInterval, type ScheduleOptions, scheduleBackups, timeOfDay } from "./backup-schedule.ts";
 import { formatCount } from "./format.ts";
 import { locate, pathOn } from "./other-host.ts";
 import { printable, UsageError } from "./output.ts";
 import { ProgressLine } from "./progress-line.ts";
 import { forEachDisk, freezeText, pointText, readFolder, untilInterrupted, warn } from "./served-disks.ts";
 
-type BackupOptions = ApiOptions & {
+type BackupOptions = ScheduleOptions & {
   point?: string;
   since?: string;
-  to?: string;
   on?: string;
   run?: string;
   replaceNewer?: boolean;
   check?: boolean;
-  quiesce?: boolean;
   forget?: boolean;
-  keep?: string;
   from?: string;
 };
 
@@ -36,6 +34,10 @@ export function addBackup(program: Command): void {
     .argument("[vm]", "name or id")
     .option("--to <folder>", "keep an image of each disk there; the next time, only what has changed is read")
     .option("--keep <rule>", "with --to: from now on keep older states, such as 7d,4w,6m; 1 keeps only the newest", keepRule)
+    .addOption(scheduling("--every <duration>", "let the VM's host do that by itself, wherever the VM moves, as with 1d").argParser(backupInterval))
+    .addOption(scheduling("--at <time>", "with --every: at this local time of day, as with 02:00").argParser(timeOfDay))
+    .addOption(scheduling("--all", "schedule all VMs of the cluster, also later ones, each to FOLDER/NAME"))
+    .addOption(scheduling("--off", "end the schedule; no backup is deleted").conflicts(["to", "every", "at", "keep", "quiesce"]))
     .addOption(
       new Option("--from <folder>", "serve a state of that backup folder instead of a VM; needs no daemon").conflicts([
         ...["to", "since", "quiesce", "forget"],
@@ -78,7 +80,6 @@ export function addBackup(program: Command): void {
       if (to === undefined && options.replaceNewer) throw new UsageError("--replace-newer needs --to");
       if (to === undefined && options.on !== undefined) throw new UsageError("--on needs --to");
       if (to === undefined && options.check) throw new UsageError("--check needs --to");
-      if (to === undefined && options.keep !== undefined) throw new UsageError("--keep needs --to");
       if (from === "") throw new UsageError("--from is empty");
       if (to === "" || run === "") throw new UsageError(`--${to === "" ? "to" : "run"} is empty`);
       if (options.forget && [to, run, point, since, quiesce].some((each) => each !== undefined))
@@ -86,9 +87,18 @@ export function addBackup(program: Command): void {
       if (from !== undefined && domain !== undefined)
         throw new UsageError("--from takes no VM: the folder says whose backup it has");
       if (from !== undefined) return readFolder(from, options);
-      if (domain === undefined) throw new UsageError("name the VM to back up");
+      const { all = false, every, at, off, keep } = options;
+      if (all === (domain !== undefined)) throw new UsageError("name one VM, or add --all with --every");
+      // Without --to, --keep can only mean the schedule's rule.
+      if (domain === undefined || (every ?? at ?? off) !== undefined || (keep !== undefined && (to ?? run) === undefined))
+        return withClient(options, (client) => scheduleBackups(client, domain, options));
+      if (to === undefined && keep !== undefined) throw new UsageError("--keep needs --to");
       return withClient(options, (client) => backUp(client, { domain, point, since, quiesce }, options));
     });
+}
+
+function scheduling(flags: string, description: string): Option {
+  return new Option(flags, description).conflicts(["from", "on", "run", "point", "since", "replaceNewer", "check", "forget"]);
 }
 
 function keepRule(text: string): string {

@@ -21,6 +21,7 @@ const ENDINGS: readonly Ending[] = [
     usage: ["VM", "[HOST]"],
     words: (domain, host = "all") => ["protect", `--off=${host}`, "--", domain],
   },
+  { names: ["backup", "backups"], usage: ["VM"], words: (domain) => ["backup", "--off", "--", domain] },
   { names: ["failover"], usage: ["VM"], words: (domain) => ["protect", "--no-failover", "--", domain] },
   {
     names: ["test-boots", "try"],

@@ -3,7 +3,7 @@
 import { type Command, Option } from "commander";
 import { hasLabels } from "../../protocol/labels.ts";
 import { BLOCK_SIZE_BYTES } from "../../protocol/units.ts";
-import type { DomainRow, DomainRowState, ReplicaSummary } from "../contract/api.ts";
+import type { DomainRow, DomainRowState, LastBackup, ReplicaSummary } from "../contract/api.ts";
 import { namedHost } from "../contract/named-host.ts";
 import { addressWords } from "../contract/network-words.ts";
 import { unlistedNotice } from "../contract/unlisted.ts";
@@ -31,6 +31,20 @@ const ADDRESS: Column<DomainRow> = {
   rank: 1,
   cell: ({ cards = [] }) => cards.map(addressWords).filter(Boolean).join(", ") || "-",
 };
+
+/** Only shown if a VM has had a backup. */
+function backupColumn(backups: readonly LastBackup[]): Column<DomainRow> {
+  const byId = new Map(backups.map((backup) => [backup.domain, backup]));
+  return {
+    title: "LAST BACKUP",
+    rank: 1,
+    cell: ({ id }) => {
+      const { ageSeconds, failure, isOverdue } = byId.get(id) ?? {};
+      const age = ageSeconds === undefined ? "never" : `${formatSeconds(ageSeconds)} ago`;
+      return [age, failure && "FAILED", isOverdue && "OVERDUE"].filter(Boolean).join(", ");
+    },
+  };
+}
 
 const COLUMNS: readonly Column<DomainRow>[] = [
   { title: "VM", cell: (row) => row.name },
@@ -86,14 +100,16 @@ export function addList(program: Command): void {
             (options.state?.includes(state) ?? true) &&
             hasLabels(labels, options.label ?? {}),
         );
-        printResult(options, rows, () => formatList(rows, options));
+        // The list is more important than this column.
+        const backups = options.json || options.quiet ? [] : await client.call("last-backups", {}).catch(() => []);
+        printResult(options, rows, () => formatList(rows, backups, options));
         const partial = unlistedNotice(only === undefined ? members : [only]);
         if (partial !== undefined) printNotice(partial);
       }),
     );
 }
 
-function formatList(rows: readonly DomainRow[], { quiet = false }: ListOptions): string {
+function formatList(rows: readonly DomainRow[], backups: readonly LastBackup[], { quiet = false }: ListOptions): string {
   const sorted = [...rows].sort((a, b) => (a.name < b.name ? -1 : 1));
   if (quiet) return sorted.map(({ name }) => `${printable(name)}\n`).join("");
   const isProtected = rows.some(
@@ -103,6 +119,7 @@ function formatList(rows: readonly DomainRow[], { quiet = false }: ListOptions):
     [
       ...COLUMNS.filter((column) => isProtected || column !== REPLICATED),
       ...(rows.some(({ cards }) => cards) ? [ADDRESS] : []),
+      ...(backups.length > 0 ? [backupColumn(backups)] : []),
     ],
     sorted,
   );

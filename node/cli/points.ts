@@ -2,8 +2,9 @@
 
 import type { Command } from "commander";
 import { toType } from "../../protocol/command-text.ts";
-import type { Protection } from "../contract/api.ts";
+import type { BackupListing, Protection } from "../contract/api.ts";
 import { bandwidthText } from "../system/bandwidth-text.ts";
+import { localText } from "../system/local-time.ts";
 import { formatSize } from "../system/sizes.ts";
 import { type ApiOptions, addApiCommand, printResult, withClient } from "./command.ts";
 import { formatFittingTable } from "./fitting-table.ts";
@@ -76,14 +77,16 @@ function linesOf(copy: Protection): Line[] {
 
 export function addPoints(program: Command): void {
   addApiCommand(program, "points", {
-    summary: "list the recovery points of a VM on all hosts (see `protect`)",
+    summary: "list the recovery points and the backups of a VM on all hosts",
     example: "sojourn points web",
   })
     .argument("<vm>", "name or id")
     .action((domain: string, options: ApiOptions) =>
       withClient(options, async (client) => {
-        const rows = await client.call("points", { domain });
-        printResult(options, rows, () => formatPoints(domain, rows));
+        // The replicas matter most when much has failed, so they are listed even if the backups cannot be.
+        const asked = options.json ? [] : client.call("backups", { domain }).catch(() => []);
+        const [rows, backups] = await Promise.all([client.call("points", { domain }), asked]);
+        printResult(options, rows, () => formatPoints(domain, rows) + formatBackups(backups));
       }),
     );
 }
@@ -91,6 +94,21 @@ export function addPoints(program: Command): void {
 export function formatPoints(domain: string, rows: readonly Protection[]): string {
   if (rows.length > 0) return formatFittingTable(COLUMNS, rows.flatMap(linesOf));
   return `no host keeps recovery points of ${printable(domain)}; ${toType`sojourn protect ${domain} --on HOST`} begins replication\n`;
+}
+
+type BackupLine = BackupListing & BackupListing["states"][number];
+
+const BACKUP_COLUMNS: readonly Column<BackupLine>[] = [
+  { title: "BACKUP ON", cell: ({ hostName }) => hostName },
+  { title: "FOLDER", cell: ({ folder }) => folder ?? "(named only there)" },
+  { title: "LOCAL TIME", cell: ({ takenAt }) => localText(takenAt) },
+  { title: "POINT", rank: 1, cell: ({ point }) => point },
+];
+
+function formatBackups(listings: readonly BackupListing[]): string {
+  const lines = listings.flatMap((listing) => listing.states.map((state) => ({ ...listing, ...state })));
+  lines.sort((a, b) => Date.parse(b.takenAt) - Date.parse(a.takenAt));
+  return lines.length === 0 ? "" : `\n${formatFittingTable(BACKUP_COLUMNS, lines)}`;
 }
 
 /** Formats the age of a host's replica for `list`: "beta 40 s ago". */

@@ -9,6 +9,7 @@ import { type ApiOptions, addApiCommand, printResult, withClient } from "./comma
 import { restartFields } from "./failover.ts";
 import { formatDuration, formatSeen } from "./format.ts";
 import { labelFields } from "./label.ts";
+import { formatSchedule } from "./backup-schedule.ts";
 import { formatLastBackup } from "./last-backup.ts";
 import { checkFields } from "./last-checks.ts";
 import { formatReplicas } from "./list.ts";
@@ -54,6 +55,7 @@ function formatDetail(detail: DomainDetail, last: HistoryRow | undefined): strin
     ...restartFields(detail.restart),
     ["migration", migration && `${migration.fromName} to ${migration.toName}: ${formatProgress(migration)}`],
     ["last migration", lastHopOf(detail, last)],
+    ["backups", detail.backupSchedule && formatSchedule(detail.backupSchedule)],
     ["last backup", detail.backup && formatLastBackup(detail.backup)],
     ...checkFields(detail),
     ["created", detail.createdAt],

@@ -15,6 +15,7 @@ export type { CreateParams, SetParams, VbdRequest } from "./methods/domains.ts";
 export type { MigrateOptions } from "./methods/migrations.ts";
 export type * from "./schemas/access.ts";
 export type * from "./schemas/audit.ts";
+export type * from "./schemas/backup-schedules.ts";
 export type * from "./schemas/backups.ts";
 export type * from "./schemas/checks.ts";
 export type * from "./schemas/cluster.ts";

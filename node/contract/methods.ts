@@ -1,6 +1,7 @@
 /** All RPC methods of the daemon. Each subject has a file in `methods/`. */
 
 import type { MethodDefinition } from "./method.ts";
+import { backupScheduleMethods } from "./methods/backup-schedules.ts";
 import { backupMethods } from "./methods/backups.ts";
 import { checkMethods } from "./methods/checks.ts";
 import { clusterMethods } from "./methods/cluster.ts";
@@ -19,6 +20,7 @@ import { trialMethods } from "./methods/trials.ts";
 
 export const METHODS = {
   ...backupMethods,
+  ...backupScheduleMethods,
   ...checkMethods,
   ...clusterMethods,
   ...consoleMethods,

@@ -22,6 +22,12 @@ export const BACKUP_ERRORS = {
     ({ folder, reason }) => `the backup cannot go to ${folder}: ${reason}`,
     ({ remedy }) => remedy,
   ),
+  BACKUP_HOOK: entry<{ folder: string; path: string; reason: string }>(
+    1,
+    "The backup is in its folder, but the hook `post-backup` has failed.",
+    ({ folder, path, reason }) => `the backup is whole in ${folder}, but the hook ${path} has failed: ${reason}`,
+    () => "mend the hook or what it needs, and run the backup again",
+  ),
   FOLDER_NOT_CHECKED: entry<{ folder: string; reason: string; remedy: string }>(
     1,
     "The backup folder could not be checked.",

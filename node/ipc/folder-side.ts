@@ -18,7 +18,7 @@ export type FolderSide = {
   refuseDamaged(): Promise<Outcome<void>>;
 };
 
-export type BackupCall = "backup" | "end-backup" | "note-backup";
+export type BackupCall = "backup" | "end-backup" | "after-backup" | "note-backup";
 
 /** The control process sends the event of `backup` as the notice `event`. */
 export type FolderParentSide = {

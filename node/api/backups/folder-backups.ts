@@ -7,9 +7,9 @@ import type { ApiDeps } from "../deps.ts";
 import { domainHere, hostNameOf, liveOwner } from "../names.ts";
 import { FolderProcess } from "./folder-process.ts";
 
-type Steps = Pick<ApiHandlers, BackupCall>;
+export type BackupSteps = Pick<ApiHandlers, BackupCall>;
 
-export function folderBackupHandlers(deps: ApiDeps, steps: Steps): Pick<ApiHandlers, "locate" | "backup-to"> {
+export function folderBackupHandlers(deps: ApiDeps, steps: BackupSteps): Pick<ApiHandlers, "locate" | "backup-to"> {
   return {
     locate: async ({ domain }) => {
       const owner = await liveOwner(deps, domain);
@@ -25,9 +25,9 @@ async function copyHere({ metadata }: ApiDeps, query: string): Promise<string | 
   return record?.state === "gone" ? undefined : record?.id;
 }
 
-async function backUpTo(
+export async function backUpTo(
   deps: ApiDeps,
-  steps: Steps,
+  steps: BackupSteps,
   { params, call }: { params: Api["backup-to"]["params"]; call: ApiCall<"backup-to"> },
 ): Promise<FolderBackup> {
   const domain = (await copyHere(deps, params.domain)) ?? (await domainHere(deps, params.domain));

@@ -27,6 +27,7 @@ import { domainHere } from "../names.ts";
 import { roughly } from "../words.ts";
 import { BackupRecords, lastBackupOf, withoutReplaced } from "./backup-records.ts";
 import { Exclusion } from "./excluded-host.ts";
+import { isOverdue, scheduleField, scheduleIn } from "./vm-schedule.ts";
 
 /** A lost VM's last backup and replicas. `copies` come from live hosts, `published` from its placement record. */
 export type SavedStates = {
@@ -77,7 +78,8 @@ export function lastBackupHandlers(
     show: async (params, call) => {
       const detail = await plain.show(params, call);
       const [backup] = await backups.of(({ id }) => id === detail.id);
-      return { ...detail, ...(backup && { backup }) };
+      const schedule = scheduleIn(deps.labels.ofDomain(detail.id, detail.host));
+      return { ...detail, ...(backup && { backup }), ...(schedule && { backupSchedule: scheduleField(schedule) }) };
     },
     metrics: async (params, call) => {
       const own = backups.of(({ host }) => host === deps.self);
@@ -193,10 +195,21 @@ export class LastBackups {
     const answers = Promise.all(hosts.map((host) => this.#ask(host, KEPT_MS * hosts.length)));
     await Promise.race([answers, pause(WAIT_MS, undefined, { signal: waited.signal })]);
     waited.abort();
+    return this.#recorded(vms);
+  }
+
+  /** Like `of` for all VMs. Asks no other host if this one is told of every backup. */
+  known(): Promise<LastBackup[]> {
+    return this.#witnesses().includes(this.#deps.self) ? this.#recorded(this.#vms()) : this.of(() => true);
+  }
+
+  async #recorded(vms: readonly KnownVm[]): Promise<LastBackup[]> {
     const [records, nowMs] = [await this.#records.all(), Date.now()];
-    return vms.flatMap(({ id, name }) => {
+    return vms.flatMap(({ id, name, host }) => {
       const record = records.get(id);
-      return (record && lastBackupOf(record, { name, nowMs })) ?? [];
+      const backup = record && lastBackupOf(record, { name, nowMs });
+      const schedule = backup && scheduleIn(this.#deps.labels.ofDomain(id, host));
+      return (schedule ? { ...backup, isOverdue: isOverdue(schedule), scheduledTo: schedule.folder } : backup) ?? [];
     });
   }
 
@@ -258,14 +271,19 @@ export function backupProblems({ backups = [] }: { backups?: readonly LastBackup
   return backups.flatMap(wantsOf);
 }
 
-function wantsOf({ name, last, ageSeconds = 0, isOverdue, failure }: LastBackup): Want[] {
+function wantsOf({ name, last, ageSeconds = 0, isOverdue, failure, scheduledTo }: LastBackup): Want[] {
   const good =
     last === undefined ? "it has no good backup" : `its last good backup is ${roughly(ageSeconds)} old`;
-  const forget = `if ${name} needs no backups, ${toType`sojourn backup ${name} --forget`} ends this reminder`;
+  const end = scheduledTo === undefined ? toType`sojourn backup ${name} --forget` : toType`sojourn end backup ${name}`;
+  const forget = `if ${name} needs no backups, ${end} ends this reminder`;
   if (failure !== undefined) {
     const { at, hostName: host, reason } = failure;
     const folder = last?.hostName === host ? last.folder : undefined;
-    const again = toType`sojourn backup ${name} --to ${folder ?? "FOLDER"}`;
+    const again = toType`sojourn backup ${name} --to ${scheduledTo ?? folder ?? "FOLDER"}`;
+    const tries =
+      scheduledTo === undefined
+        ? `${again} on ${host} tries again, and says how to remove the cause`
+        : `${host} tries again by itself; ${toType`sojourn allow --folder ${scheduledTo}`} there lets it use the folder, and ${again} says how to remove another cause`;
     const says = `The backup of ${name} on ${host} failed on ${at.slice(0, 10)}, and ${good}: ${reason}`;
     return [
       {
@@ -274,7 +292,7 @@ function wantsOf({ name, last, ageSeconds = 0, isOverdue, failure }: LastBackup)
         domain: name,
         host,
         says,
-        remedy: `${again} on ${host} tries again, and says how to remove the cause; ${forget}`,
+        remedy: `${tries}; ${forget}`,
       },
     ];
   }

@@ -40,6 +40,7 @@ async function labelDomain(deps: ApiDeps, params: Api["label"]["params"]): Promi
       labels: changed(before.labels, params.labels),
       requires: changed(before.requires, params.requires),
       ...(group && { group }),
+      ...(before.backup && { backup: before.backup }),
     };
     return withHomes(next, params.home === null ? [] : homesOf(before));
   });

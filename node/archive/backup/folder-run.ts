@@ -1,9 +1,10 @@
 /** One backup of a VM into a folder, from the folder's check to the record of the outcome. */
 
-import { newPath } from "../../config/typed-paths.ts";
+import { lastingPath, newPath } from "../../config/typed-paths.ts";
 import type { Api, ApiEvent, Backup, FolderBackup } from "../../contract/api.ts";
 import { type Calls, pointId, reading, recorded, wholeWarnings } from "../../contract/backup-steps.ts";
 import { BackupFolder } from "./backup-folder.ts";
+import { mountHolding } from "./folder-mount.ts";
 
 type Request = Api["backup-to"]["params"];
 
@@ -21,9 +22,14 @@ export async function backUpToFolder(
   listener: FolderRunListener,
 ): Promise<FolderBackup> {
   const made = await recorded(daemon, request.domain, async () => {
+    const mount = await mountHolding(await lastingPath(request.folder), request.mount);
     const folder = await BackupFolder.open(await newPath(request.folder));
     try {
-      return await fill(daemon, folder, { request, listener });
+      const former = folder.states.map(pointId).at(-1);
+      const backup = await fill(daemon, folder, { request, listener });
+      const facts = { states: folder.states, ...(former && { former }), ...(mount && { mount }) };
+      await daemon.call("after-backup", { domain: backup.domain, name: backup.name, folder: folder.path, ...facts });
+      return backup;
     } catch (error) {
       throw folder.explained(error);
     } finally {

@@ -3,6 +3,7 @@
 import { z } from "zod";
 import { bandwidth, domainParams, name, noParams, path, reference } from "../fields.ts";
 import { method, TO_NAMED_HOST, TO_OWNER } from "../method.ts";
+import { FolderFacts } from "../schemas/backup-schedules.ts";
 import { BackupRecord, FolderBackup, KeepRule, Restored, RestoreNews } from "../schemas/backups.ts";
 import { Protection } from "../schemas/replication.ts";
 
@@ -32,11 +33,18 @@ export const backupMethods = {
       check: z.boolean().describe("check and mend the whole folder, not only a slice").exactOptional(),
       replaceNewer: z.boolean().describe("replace the folder's backup even if it is newer").exactOptional(),
       keep: KeepRule.exactOptional(),
+      mount: path.describe("fail if this mount point above the folder is empty").exactOptional(),
     }),
     event: FolderBackup.pick({ checkedBytes: true }),
     result: FolderBackup,
     audited: ["folder", "point", "quiesce", "check", "replaceNewer", "keep"],
     forwarded: TO_OWNER,
+  }),
+  /** Lists the folder's states for `points`, and runs `hooks/post-backup`. The caller keeps the folder locked meanwhile. */
+  "after-backup": method({
+    params: FolderFacts.extend({ domain: reference, name: z.string().max(256), folder: path }),
+    result: z.strictObject({}),
+    audited: ["folder"],
   }),
   /** Says how up to date the replicas of one of this host's VMs are. A replica's host asks this before a backup. */
   "replication-state": method({

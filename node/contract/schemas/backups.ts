@@ -92,6 +92,7 @@ export const LastBackup = z.strictObject({
   last: BackupRecord.shape.last,
   ageSeconds: Seconds.describe("the time since `last.currentAt`").exactOptional(),
   isOverdue: z.boolean().describe("true if the next backup has not come in the usual time"),
+  scheduledTo: z.string().describe("the folder of the VM's schedule, if it has one").exactOptional(),
   failure: BackupRecord.shape.failure.describe("absent if a good backup has followed"),
 });
 export type LastBackup = z.infer<typeof LastBackup>;

@@ -1,6 +1,7 @@
 /** Schemas of VMs and of their copies on other hosts. */
 
 import { z } from "zod";
+import { ScheduledBackup } from "./backup-schedules.ts";
 import { LastBackup } from "./backups.ts";
 import { CopyCheck } from "./checks.ts";
 import { Restart } from "./failover.ts";
@@ -191,6 +192,7 @@ export const DomainDetail = z.strictObject({
     .exactOptional()
     .describe("how the VM came here, if it is here; the host that it left knows what that cost"),
   backup: LastBackup.describe("absent if no backup of it is known").exactOptional(),
+  backupSchedule: ScheduledBackup.exactOptional(),
   checks: z
     .array(CopyCheck)
     .readonly()

@@ -6,6 +6,7 @@
 import { z } from "zod";
 import { quietly } from "../../../protocol/errors.ts";
 import { LABELS_MAX, type LabelRecord } from "../../../protocol/labels.ts";
+import { BackupTerms } from "../../contract/schemas/backup-schedules.ts";
 import { LabelSet, LabelWord } from "../../contract/schemas/labels.ts";
 import { type HostSigner, hostVerifier } from "../../transport/host-signer.ts";
 import { verifyByHost } from "../../transport/signing.ts";
@@ -32,6 +33,8 @@ const Home = z.object({
   endsAtArrival: Flag,
 });
 
+const Backup = z.object({ ...BackupTerms.shape, sinceMs: TimeMs, doneMs: TimeMs.exactOptional(), isOfAll: Flag });
+
 const Record = z.union([
   Head.extend({
     ofHost: z.object({
@@ -50,6 +53,7 @@ const Record = z.union([
       group: LabelWord.exactOptional(),
       home: Home.exactOptional(),
       earlierHome: Home.exactOptional(),
+      backup: z.union([z.literal("none"), Backup]).exactOptional(),
     }),
   }),
 ]);

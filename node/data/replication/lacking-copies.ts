@@ -39,6 +39,18 @@ export class LackingCopies {
   }
 }
 
+/** The writes since a backup travel like those that a replica lacks, with the backup's name in place of a host's id. */
+const BACKUP_PREFIX = "backup:";
+const NO_POINT: Point = { generation: 1, number: 1, atMs: 0 };
+
+export function backupAsHost(name: string): string {
+  return BACKUP_PREFIX + name;
+}
+
+export function isOfBackup(host: string): boolean {
+  return host.startsWith(BACKUP_PREFIX);
+}
+
 const known = new WeakMap<WriteTracking, ReplicaLacks>();
 
 export class ReplicaLacks {
@@ -100,14 +112,14 @@ export class ReplicaLacks {
     return written && [...written];
   }
 
-  /** Returns `since` for all hosts and points for which it is known. */
+  /** Returns `since` for all hosts and points for which it is known, and then the writes since each backup, newest first. */
   all(): Lack[] {
-    return [...this.#since].flatMap(([host, points]) =>
-      points.flatMap(({ point, writes }) => {
-        const blocks = writes.peek();
-        return blocks ? [{ host, point, blocks }] : [];
-      }),
-    );
+    const ofReplicas = [...this.#since].flatMap(([host, points]) => points.map((each) => ({ host, ...each })));
+    const ofBackups = [...this.#writes.marks].map(([name, writes]) => ({ host: backupAsHost(name), point: NO_POINT, writes }));
+    return [...ofReplicas, ...ofBackups.toReversed()].flatMap(({ host, point, writes }) => {
+      const blocks = writes.peek();
+      return blocks ? [{ host, point, blocks }] : [];
+    });
   }
 
   #keepOnly(host: string, point: Point | undefined): void {

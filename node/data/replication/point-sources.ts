@@ -21,12 +21,15 @@ import type { HostDomains } from "../domains/host-domains.ts";
 import { changeTerms, schedulesOf } from "../replicas/terms.ts";
 import { stoppedDisks } from "../snapshot/disks.ts";
 import { WriteTracking } from "../snapshot/write-tracking.ts";
-import { LackingCopies, ReplicaLacks } from "./lacking-copies.ts";
+import { backupAsHost, isOfBackup, LackingCopies, ReplicaLacks } from "./lacking-copies.ts";
 import type { FirstAnswer } from "./outgoing-point.ts";
 import { resumeSets, saveSets, trackFrom } from "./sets-at-stop.ts";
 import { type KeepLacks, StoredLacks, type StoredLacksDeps } from "./stored-lacks.ts";
 
 export type PointSourcesDeps = StoredLacksDeps & { self: string; domains: HostDomains };
+
+/** The newest may have failed, and a VM may have two folders. */
+const TRAVELLING_BACKUPS_MAX = 3;
 
 type Rest = NonNullable<TermsRecord["rest"]>;
 
@@ -171,16 +174,29 @@ export class PointSources {
     return since?.lostBecause ?? NOT_FOLLOWED;
   }
 
-  /** Returns `since` for each point that a replica may have now. The scheduled replicas come first. */
+  /** Returns `since` for each point that a replica may have now. The scheduled replicas come first, and backups last. */
   async lacks(record: DomainRecord, written: readonly BlockBitmap[]): Promise<Lack[]> {
     const isOpen = this.#deps.domains.vbds.attachment(record.id) !== undefined;
     const last = isOpen ? [] : ((await this.#rest(record))?.points ?? []);
     const tracked = isOpen ? this.running(record.id)?.lacks : await this.#closed(record);
-    return this.#useful(record, [
+    const all = [
       ...last.map((got) => ({ ...got, blocks: noBlocks(record) })),
       ...(tracked?.all() ?? []),
       ...(await this.#stored.of(record, written)),
-    ]);
+    ];
+    const ofBackups = all.filter(({ host, blocks }) => isOfBackup(host) && fits(blocks, record));
+    return [...(await this.#useful(record, all)), ...ofBackups.slice(0, TRAVELLING_BACKUPS_MAX)];
+  }
+
+  /** Returns the blocks that were written since a backup which an earlier host has made; undefined if that is not known. */
+  async sinceBackup(
+    record: DomainRecord,
+    name: string,
+    writes: () => Promise<{ written: readonly BlockBitmap[]; untrusted: unknown }>,
+  ): Promise<readonly BlockBitmap[] | undefined> {
+    const { written, untrusted } = await writes();
+    if (untrusted !== undefined) return undefined;
+    return (await this.#stored.of(record, written)).find(({ host }) => host === backupAsHost(name))?.blocks;
   }
 
   /** Drops repeated sets, and those of points that their replicas have left behind. */
