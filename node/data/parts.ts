@@ -284,6 +284,7 @@ function buildDomains(host: HostDeps): DataParts {
       exports,
       marks,
       points,
+      earlierBackups: replication.lacking,
       libvirt: config.libvirt,
       xl: config.xen.xl,
     }),

@@ -25,6 +25,7 @@ import { networkRoutes } from "./networks.ts";
 import { openApi } from "./openapi.ts";
 import { HttpError, problemOf, problemResponse } from "./problem.ts";
 import { readingRoutes } from "./reading.ts";
+import { backupRoutes } from "./backups.ts";
 import { replicationRoutes } from "./replication.ts";
 import { isOurHost } from "./request-checks.ts";
 import { sessionRoutes } from "./session-routes.ts";
@@ -99,6 +100,7 @@ export class HttpServer {
       ...checkRoutes(),
       ...maintenanceRoutes(),
       ...replicationRoutes({ hostName, now }),
+      ...backupRoutes(),
       ...networkRoutes(),
       ...drainRoutes({ hostName, apiPath: API_PATH, now, noteChange: deps.noteChange }),
       new Feed({

@@ -4,7 +4,8 @@ import { randomBytes } from "node:crypto";
 import { messageOf } from "../../../protocol/errors.ts";
 import { blockCountOf } from "../../../protocol/units.ts";
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
-import type { HostDomains } from "../domains/host-domains.ts";
+import type { HostDomains, Writes } from "../domains/host-domains.ts";
+import type { PointSources } from "../replication/point-sources.ts";
 import { runningDisks, type StoppedDeps, stoppedDisks } from "../snapshot/disks.ts";
 import { guardOf, type Snapshot, type SnapshotDeps, takeSnapshot } from "../snapshot/take.ts";
 import { WriteTracking } from "../snapshot/write-tracking.ts";
@@ -12,7 +13,10 @@ import type { ReadGuard } from "../transfer/read-guard.ts";
 import { MARKS_MAX } from "./backup-marks.ts";
 import type { DiskSnapshot, SnapshotRequest } from "./disk-snapshot.ts";
 
-export type OwnSnapshotDeps = SnapshotDeps & { domains: StoppedDeps & Pick<HostDomains, "jobs"> };
+export type OwnSnapshotDeps = SnapshotDeps & { domains: StoppedDeps & Pick<HostDomains, "jobs" | "writesNow">;
+  /** Knows the writes since the backups that the VM's earlier hosts have made. */
+  earlierBackups?: Pick<PointSources, "hasBackup" | "sinceBackup">;
+};
 
 type Marked = Pick<DiskSnapshot, "name" | "changed" | "whyWhole">;
 
@@ -45,11 +49,18 @@ export function snapshotRunning(
         atInstant: (atMs) => void Object.assign(marked, mark(disks.writes, nameAt(atMs), request.since)),
       });
       try {
+        const earlier = marked.changed
+          ? undefined
+          : await sinceEarlierHost(deps, { domain, since: request.since }, async () => ({
+              written: attachment.written(),
+              untrusted: attachment.untrusted(),
+            }));
         signal.throwIfAborted();
         signal.addEventListener("abort", () => void request.onEnd(messageOf(signal.reason)), { once: true });
         taken.resolve({
           ...contentsOf(snapshot, domain, guard),
           ...marked,
+          ...earlier,
           isFrozen: snapshot.isFrozen,
           ...(snapshot.notFrozen !== undefined && { notFrozen: snapshot.notFrozen }),
           refuseChanged: disks.refuseChanged,
@@ -76,9 +87,13 @@ export async function snapshotStopped(
   { since }: Pick<SnapshotRequest, "since"> = {},
 ): Promise<DiskSnapshot> {
   const { vbds } = deps.domains;
+  let earlier: Pick<Marked, "changed"> | undefined;
   const disks = await stoppedDisks(deps.domains, domain, {
     checksEachRead: true,
-    writes: () => deps.writesAtRest?.(domain),
+    writes: async () => {
+      earlier = await sinceEarlierHost(deps, { domain, since }, () => deps.domains.writesNow(domain));
+      return deps.writesAtRest?.(domain);
+    },
   });
   const guard = guardOf(deps, disks, { domain });
   const close = async (): Promise<void> => void (await Promise.all([guard?.close(), disks.close()]));
@@ -90,11 +105,22 @@ export async function snapshotStopped(
     );
     const snapshot = await takeSnapshot(deps, disks, { domain, guard });
     const marked = mark(writes, nameAt(snapshot.atMs), since);
-    return { ...contentsOf(snapshot, domain, guard), ...marked, close };
+    return { ...contentsOf(snapshot, domain, guard), ...earlier, ...marked, close };
   } catch (error) {
     await close();
     throw error;
   }
+}
+
+/** Returns the writes since a backup that another host has made before the VM came here, if they are known. */
+async function sinceEarlierHost(
+  { earlierBackups }: OwnSnapshotDeps,
+  { domain, since }: { domain: DomainRecord; since: string | undefined },
+  writes: () => Promise<Pick<Writes, "written" | "untrusted">>,
+): Promise<Pick<Marked, "changed"> | undefined> {
+  if (since === undefined || !(await earlierBackups?.hasBackup(domain, since))) return undefined;
+  const changed = await earlierBackups!.sinceBackup(domain, since, await writes());
+  return changed && { changed };
 }
 
 /** Tracks the writes from this snapshot on. Returns those since the backup called `since`, if they are known. */

@@ -17,7 +17,7 @@ import { fits, NOT_FOLLOWED } from "../attachment/writes-since.ts";
 import { hangingDiskOf } from "../domains/disks/answering-disks.ts";
 import { disksOf } from "../domains/disks/closed-writes.ts";
 import { changeOf } from "../domains/disks/vbd-identity.ts";
-import type { HostDomains } from "../domains/host-domains.ts";
+import type { HostDomains, Writes } from "../domains/host-domains.ts";
 import { changeTerms, schedulesOf } from "../replicas/terms.ts";
 import { stoppedDisks } from "../snapshot/disks.ts";
 import { WriteTracking } from "../snapshot/write-tracking.ts";
@@ -188,14 +188,18 @@ export class PointSources {
     return [...(await this.#useful(record, all)), ...ofBackups.slice(0, TRAVELLING_BACKUPS_MAX)];
   }
 
+  /** Whether `sinceBackup` may know this backup. Opens no disk. */
+  async hasBackup({ id }: DomainRecord, name: string): Promise<boolean> {
+    return (await this.#stored.hostsOf(id)).includes(backupAsHost(name));
+  }
+
   /** Returns the blocks that were written since a backup which an earlier host has made; undefined if that is not known. */
   async sinceBackup(
     record: DomainRecord,
     name: string,
-    writes: () => Promise<{ written: readonly BlockBitmap[]; untrusted: unknown }>,
+    { written, untrusted }: Pick<Writes, "written" | "untrusted">,
   ): Promise<readonly BlockBitmap[] | undefined> {
-    const { written, untrusted } = await writes();
-    if (untrusted !== undefined) return undefined;
+    if (untrusted.some((reason) => reason !== undefined)) return undefined;
     return (await this.#stored.of(record, written)).find(({ host }) => host === backupAsHost(name))?.blocks;
   }
 

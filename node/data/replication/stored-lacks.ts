@@ -76,6 +76,12 @@ export class StoredLacks {
     return stored.lacks.map((lack) => ({ ...lack, blocks: addTo(decoded(lack, record).blocks, written) }));
   }
 
+  /** Returns the hosts that have a stored set, valid or not. */
+  async hostsOf(domain: string): Promise<string[]> {
+    await this.#expected.get(domain);
+    return (await readSets(this.#deps.paths.lacks(domain), Stored))?.lacks.map(({ host }) => host) ?? [];
+  }
+
   async #disksOf(stay: Stay): Promise<string> {
     const files = await this.#deps.domains.vbds.vbdsOf(stay);
     return disksOf(
