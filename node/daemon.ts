@@ -36,7 +36,7 @@ import { SingleCopyDomains } from "./api/status/single-copy-domains.ts";
 import type { NodeConfig } from "./config/config.ts";
 import type { Doubt } from "./config/config-doubts.ts";
 import { allowedHostsFile, keyFile, tokenFile } from "./config/data-folder.ts";
-import { hooksFolder, doubtsOfHooks } from "./config/hooks-folder.ts";
+import { doubtsOfHooks, hooksFolder } from "./config/hooks-folder.ts";
 import { type HostPaths, hostPaths } from "./config/host-paths.ts";
 import { listenMultiaddrs, parseListen } from "./config/listen.ts";
 import { doubtsOfPrograms, refuseOpenKernels } from "./config/open-programs.ts";

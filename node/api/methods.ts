@@ -4,13 +4,13 @@
  */
 
 import type { ApiHandlers } from "../contract/api.ts";
+import { afterBackupHandler } from "./backups/after-backup.ts";
 import { backupHandlers } from "./backups/backup-methods.ts";
+import { BackupPlaces } from "./backups/backup-places.ts";
+import { BackupRuns } from "./backups/backup-runs.ts";
 import { folderBackupHandlers } from "./backups/folder-backups.ts";
 import { LastBackups, lastBackupHandlers } from "./backups/last-backups.ts";
 import { restoreHandlers } from "./backups/restore-methods.ts";
-import { afterBackupHandler } from "./backups/after-backup.ts";
-import { BackupPlaces } from "./backups/backup-places.ts";
-import { BackupRuns } from "./backups/backup-runs.ts";
 import { scheduleHandlers } from "./backups/schedule-methods.ts";
 import { checkHandlers } from "./checks/check-methods.ts";
 import { accessHandlers } from "./cluster/access-methods.ts";

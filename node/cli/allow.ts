@@ -12,7 +12,13 @@ import { printable, UsageError } from "./output.ts";
 const COMMANDS: readonly HostCommand[] = ["start", "stop", "migrate", "cancel"];
 
 type Changed = AllowedHost | NamedHost;
-type AllowOptions = ApiOptions & { only?: HostCommand[]; maintain?: true; admin?: true; withdraw?: boolean; folder?: string };
+type AllowOptions = ApiOptions & {
+  only?: HostCommand[];
+  maintain?: true;
+  admin?: true;
+  withdraw?: boolean;
+  folder?: string;
+};
 
 export function addAllow(program: Command): void {
   addApiCommand(program, "allow", {
@@ -33,7 +39,10 @@ export function addAllow(program: Command): void {
       ),
     )
     .addOption(
-      new Option("--folder <folder>", "instead of a host: let the schedules of backups write there").conflicts(["only", "maintain", "admin"]),
+      new Option(
+        "--folder <folder>",
+        "instead of a host: let the schedules of backups write there",
+      ).conflicts(["only", "maintain", "admin"]),
     )
     .option("--withdraw", "take it back")
     .addHelpText(
@@ -56,10 +65,13 @@ function commands(text: string): HostCommand[] {
 
 async function allow(names: readonly string[], { withdraw, ...options }: AllowOptions): Promise<void> {
   const { only, maintain, admin, folder } = options;
-  if (folder !== undefined && names.length > 0) throw new UsageError("--folder is about this host, and takes no other");
+  if (folder !== undefined && names.length > 0)
+    throw new UsageError("--folder is about this host, and takes no other");
   if (folder !== undefined) {
     const params = { folder: await lastingPath(folder), ...(withdraw && { withdraw }) };
-    return withClient(options, async (client) => printResult(options, await client.call("allow-folder", params), formatFolders));
+    return withClient(options, async (client) =>
+      printResult(options, await client.call("allow-folder", params), formatFolders),
+    );
   }
   if (withdraw && only !== undefined)
     throw new UsageError("--withdraw removes all permissions, and cannot be combined with --only");
@@ -70,8 +82,15 @@ async function allow(names: readonly string[], { withdraw, ...options }: AllowOp
   const rights = { ...(only && { only }), ...(maintain && { maintain }), ...(admin && { admin }) };
   await withClient(options, async (client) => {
     if (names.length === 0) {
-      const [rows, folders] = await Promise.all([client.call("allowed", {}), client.call("allowed-folders", {})]);
-      return printResult(options, rows, () => formatAllowed(rows) + (folders.length > 0 ? formatFolders(folders) : ""));
+      const [rows, folders] = await Promise.all([
+        client.call("allowed", {}),
+        client.call("allowed-folders", {}),
+      ]);
+      return printResult(
+        options,
+        rows,
+        () => formatAllowed(rows) + (folders.length > 0 ? formatFolders(folders) : ""),
+      );
     }
     const hosts =
       names.length === 1 ? names : await otherHosts(client, names, { onlyAllowed: withdraw === true });

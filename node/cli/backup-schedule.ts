@@ -38,7 +38,11 @@ export function timeOfDay(text: string): string {
   throw new InvalidArgumentError("It must be a time from 00:00 to 23:59.");
 }
 
-export async function scheduleBackups(client: ControlClient, domain: string | undefined, options: ScheduleOptions): Promise<void> {
+export async function scheduleBackups(
+  client: ControlClient,
+  domain: string | undefined,
+  options: ScheduleOptions,
+): Promise<void> {
   const { to, every, at, keep, quiesce, off } = options;
   const folder = to === undefined ? undefined : await lastingPath(to);
   const change: Change = {
@@ -53,7 +57,9 @@ export async function scheduleBackups(client: ControlClient, domain: string | un
   if (domain !== undefined) await client.call("show", { domain });
   const hosts = await client.call("hosts", {});
   const refusing =
-    folder === undefined ? [] : await onEach(hosts, (onHost) => client.call("allow-folder", { folder }, { onHost }));
+    folder === undefined
+      ? []
+      : await onEach(hosts, (onHost) => client.call("allow-folder", { folder }, { onHost }));
   if (domain === undefined) return scheduleAll(client, { hosts, change }, options);
   const row = await client.call("schedule-backup", { domain, ...change });
   printResult(options, row, () => rowText(row));
@@ -82,7 +88,10 @@ async function scheduleAll(
 }
 
 /** Returns the hosts on which the work has failed. */
-async function onEach(hosts: readonly NamedHost[], work: (host: string) => Promise<unknown>): Promise<Failure[]> {
+async function onEach(
+  hosts: readonly NamedHost[],
+  work: (host: string) => Promise<unknown>,
+): Promise<Failure[]> {
   const ends = await Promise.allSettled(hosts.map(({ host }) => work(host)));
   return ends.flatMap((end, index) => {
     if (end.status === "fulfilled") return [];
@@ -92,7 +101,8 @@ async function onEach(hosts: readonly NamedHost[], work: (host: string) => Promi
 }
 
 function rowText({ name, schedule }: BackupScheduled): string {
-  const text = schedule === undefined ? "has no schedule; its backups stay" : `is backed up ${formatSchedule(schedule)}`;
+  const text =
+    schedule === undefined ? "has no schedule; its backups stay" : `is backed up ${formatSchedule(schedule)}`;
   return `${printable(`${name} ${text}`)}\n`;
 }
 

@@ -6,8 +6,8 @@ import type { Backup, FolderBackup } from "../contract/api.ts";
 import { reading, recorded, type Wish, type Work, wholeWarnings } from "../contract/backup-steps.ts";
 import type { ControlClient } from "../contract/client.ts";
 import { formatSize } from "../system/sizes.ts";
-import { addApiCommand, printResult, withClient } from "./command.ts";
 import { backupInterval, type ScheduleOptions, scheduleBackups, timeOfDay } from "./backup-schedule.ts";
+import { addApiCommand, printResult, withClient } from "./command.ts";
 import { formatCount } from "./format.ts";
 import { locate, pathOn } from "./other-host.ts";
 import { printable, UsageError } from "./output.ts";
@@ -33,15 +33,37 @@ export function addBackup(program: Command): void {
   })
     .argument("[vm]", "name or id")
     .option("--to <folder>", "keep an image of each disk there; the next time, only what has changed is read")
-    .option("--keep <rule>", "with --to: from now on keep older states, such as 7d,4w,6m; 1 keeps only the newest", keepRule)
-    .addOption(scheduling("--every <duration>", "let the VM's host do that by itself, wherever the VM moves, as with 1d").argParser(backupInterval))
-    .addOption(scheduling("--at <time>", "with --every: at this local time of day, as with 02:00").argParser(timeOfDay))
-    .addOption(scheduling("--all", "schedule all VMs of the cluster, also later ones, each to FOLDER/NAME"))
-    .addOption(scheduling("--off", "end the schedule; no backup is deleted").conflicts(["to", "every", "at", "keep", "quiesce"]))
+    .option(
+      "--keep <rule>",
+      "with --to: from now on keep older states, such as 7d,4w,6m; 1 keeps only the newest",
+      keepRule,
+    )
     .addOption(
-      new Option("--from <folder>", "serve a state of that backup folder instead of a VM; needs no daemon").conflicts([
-        ...["to", "since", "quiesce", "forget"],
+      scheduling(
+        "--every <duration>",
+        "let the VM's host do that by itself, wherever the VM moves, as with 1d",
+      ).argParser(backupInterval),
+    )
+    .addOption(
+      scheduling("--at <time>", "with --every: at this local time of day, as with 02:00").argParser(
+        timeOfDay,
+      ),
+    )
+    .addOption(scheduling("--all", "schedule all VMs of the cluster, also later ones, each to FOLDER/NAME"))
+    .addOption(
+      scheduling("--off", "end the schedule; no backup is deleted").conflicts([
+        "to",
+        "every",
+        "at",
+        "keep",
+        "quiesce",
       ]),
+    )
+    .addOption(
+      new Option(
+        "--from <folder>",
+        "serve a state of that backup folder instead of a VM; needs no daemon",
+      ).conflicts([...["to", "since", "quiesce", "forget"]]),
     )
     .option("--on <host>", "with --to: back up that host's replica, into a folder of that host")
     .option(
@@ -90,7 +112,11 @@ export function addBackup(program: Command): void {
       const { all = false, every, at, off, keep } = options;
       if (all === (domain !== undefined)) throw new UsageError("name one VM, or add --all with --every");
       // Without --to, --keep can only mean the schedule's rule.
-      if (domain === undefined || (every ?? at ?? off) !== undefined || (keep !== undefined && (to ?? run) === undefined))
+      if (
+        domain === undefined ||
+        (every ?? at ?? off) !== undefined ||
+        (keep !== undefined && (to ?? run) === undefined)
+      )
         return withClient(options, (client) => scheduleBackups(client, domain, options));
       if (to === undefined && keep !== undefined) throw new UsageError("--keep needs --to");
       return withClient(options, (client) => backUp(client, { domain, point, since, quiesce }, options));
@@ -98,7 +124,16 @@ export function addBackup(program: Command): void {
 }
 
 function scheduling(flags: string, description: string): Option {
-  return new Option(flags, description).conflicts(["from", "on", "run", "point", "since", "replaceNewer", "check", "forget"]);
+  return new Option(flags, description).conflicts([
+    "from",
+    "on",
+    "run",
+    "point",
+    "since",
+    "replaceNewer",
+    "check",
+    "forget",
+  ]);
 }
 
 function keepRule(text: string): string {
@@ -167,7 +202,8 @@ async function toFolder(
   };
   const backup = await run().finally(() => line.end());
   const { folder, since, readBytes, notes, olderStates = [] } = backup;
-  const older = olderStates.length === 0 ? "" : `; it keeps ${formatCount(olderStates.length, "older state")}`;
+  const older =
+    olderStates.length === 0 ? "" : `; it keeps ${formatCount(olderStates.length, "older state")}`;
   const what = since === undefined ? "the whole disks" : `what has changed since ${printable(since)}`;
   if (!options.json) warn(notes);
   printResult(
@@ -177,4 +213,3 @@ async function toFolder(
       `${printable(folder)} has ${pointText(backup)}; read ${what}, ${formatSize(readBytes)}${freezeText(backup)}${older}\n`,
   );
 }
-

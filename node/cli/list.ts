@@ -101,7 +101,8 @@ export function addList(program: Command): void {
             hasLabels(labels, options.label ?? {}),
         );
         // The list is more important than this column.
-        const backups = options.json || options.quiet ? [] : await client.call("last-backups", {}).catch(() => []);
+        const backups =
+          options.json || options.quiet ? [] : await client.call("last-backups", {}).catch(() => []);
         printResult(options, rows, () => formatList(rows, backups, options));
         const partial = unlistedNotice(only === undefined ? members : [only]);
         if (partial !== undefined) printNotice(partial);
@@ -109,7 +110,11 @@ export function addList(program: Command): void {
     );
 }
 
-function formatList(rows: readonly DomainRow[], backups: readonly LastBackup[], { quiet = false }: ListOptions): string {
+function formatList(
+  rows: readonly DomainRow[],
+  backups: readonly LastBackup[],
+  { quiet = false }: ListOptions,
+): string {
   const sorted = [...rows].sort((a, b) => (a.name < b.name ? -1 : 1));
   if (quiet) return sorted.map(({ name }) => `${printable(name)}\n`).join("");
   const isProtected = rows.some(

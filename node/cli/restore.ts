@@ -40,7 +40,10 @@ export function addRestore(program: Command): void {
       "name or id of the VM that was backed up; if it is gone or its host was revoked, it is created",
     )
     .option("--from <folder>", "a folder that `backup --to` has written")
-    .option("--point <point>", "a recovery point that a host keeps; with --from, an older state or its date. `sojourn points` lists them")
+    .option(
+      "--point <point>",
+      "a recovery point that a host keeps; with --from, an older state or its date. `sojourn points` lists them",
+    )
     .option("--on <host>", "with --point: the host that keeps it (default: any host that does)")
     .option(
       "--bandwidth <size>",
@@ -63,7 +66,8 @@ export function addRestore(program: Command): void {
         throw new UsageError("say what to restore: --from FOLDER, --point POINT, or both");
       const point = from === undefined ? options.point : undefined;
       if (on !== undefined && point === undefined) throw new UsageError("--on needs --point, without --from");
-      if (options.bandwidth && point === undefined) throw new UsageError("--bandwidth needs --point, without --from");
+      if (options.bandwidth && point === undefined)
+        throw new UsageError("--bandwidth needs --point, without --from");
       if (options.salvage && from === undefined) throw new UsageError("--salvage needs --from");
       if (from === "") throw new UsageError("--from is empty");
       const params = {
@@ -94,7 +98,10 @@ async function folderParams(
   if (from === undefined) return {};
   const there = to ?? (as === undefined ? (await locate(client, domain)).ownerName : undefined);
   if (there === undefined) return { from: await lastingPath(from) };
-  return { from: pathOn(there, from), daemonReads: { isSalvage: salvage, ...(point !== undefined && { point }) } };
+  return {
+    from: pathOn(there, from),
+    daemonReads: { isSalvage: salvage, ...(point !== undefined && { point }) },
+  };
 }
 
 async function restore(client: ControlClient, { params, options, later }: Restore): Promise<void> {
@@ -103,7 +110,12 @@ async function restore(client: ControlClient, { params, options, later }: Restor
   const { dataDir } = await client.call("info", {});
   const search = new ProgressLine(`search for damage in ${params.from}`);
   later({ close: () => search.end() });
-  const opening = { dataDir, point: options.point, isSalvage: options.salvage === true, onRead: search.byteCounter() };
+  const opening = {
+    dataDir,
+    point: options.point,
+    isSalvage: options.salvage === true,
+    onRead: search.byteCounter(),
+  };
   const own = params.daemonReads === undefined ? params.from : undefined;
   const folder = own === undefined ? undefined : await openFolder(own, later, opening);
   search.end();

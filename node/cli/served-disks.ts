@@ -12,7 +12,10 @@ import { type ApiOptions, printResult } from "./command.ts";
 import { formatFields, printable } from "./output.ts";
 
 /** Serves a state of a backup folder in this process. No backup can write to the folder meanwhile. */
-export async function readFolder(from: string, options: ApiOptions & { point?: string; run?: string }): Promise<void> {
+export async function readFolder(
+  from: string,
+  options: ApiOptions & { point?: string; run?: string },
+): Promise<void> {
   const { openFolder } = await import("../archive/backup/folder-source.ts");
   const { serveFolder } = await import("../archive/backup/folder-server.ts");
   const { point, run } = options;

@@ -20,7 +20,7 @@ export const HOOKS = {
   failed: "at the source, when a migration ended before the handover: the VM runs on there",
 } as const;
 /** The hooks that are about no migration. `setup` does not list them, because that would outdate the README on every host. */
-const HOST_HOOKS = ["maintain", "reboot", "notify"] as const;
+const HOST_HOOKS = ["maintain", "reboot", "notify", "post-backup"] as const;
 export type HookName = keyof typeof HOOKS | (typeof HOST_HOOKS)[number];
 
 const NAMES = [...Object.keys(HOOKS), ...HOST_HOOKS] as HookName[];
@@ -35,6 +35,7 @@ const MEANT: readonly (readonly [HookName, RegExp])[] = [
   ["pre-freeze", /^(?:pre|before)(?:freez|frozen|paus|suspend)/],
   ["post-resume", /^(?:post|after)(?:resum|start|unfreez)/],
   ["post-migrate", /^(?:post|after)migrat/],
+  ["post-backup", /^(?:post|after)backup/],
   ["failed", /^(?:migrat(?:e|ion))?fail/],
   ["maintain", /^maint(?:ain|enance)/],
   ["notify", /^(?:notif|alert)/],

@@ -25,7 +25,8 @@ export const BACKUP_ERRORS = {
   BACKUP_HOOK: entry<{ folder: string; path: string; reason: string }>(
     1,
     "The backup is in its folder, but the hook `post-backup` has failed.",
-    ({ folder, path, reason }) => `the backup is whole in ${folder}, but the hook ${path} has failed: ${reason}`,
+    ({ folder, path, reason }) =>
+      `the backup is whole in ${folder}, but the hook ${path} has failed: ${reason}`,
     () => "mend the hook or what it needs, and run the backup again",
   ),
   FOLDER_NOT_CHECKED: entry<{ folder: string; reason: string; remedy: string }>(

@@ -10,7 +10,9 @@ function kept(rule: string, times: string[], offsetHours = 0): string[] {
 }
 
 const nights = (count: number): string[] =>
-  Array.from({ length: count }, (_, day) => new Date(Date.UTC(2026, 10, 1 + day, 2)).toISOString().slice(0, 16));
+  Array.from({ length: count }, (_, day) =>
+    new Date(Date.UTC(2026, 10, 1 + day, 2)).toISOString().slice(0, 16),
+  );
 
 test("each part of a rule keeps the last state of its latest periods, and weeks end on Sunday", () => {
   expect(kept("3d,3w,3m", nights(69)).map((time) => time.slice(5, 10))).toEqual([
@@ -39,5 +41,6 @@ test("a day is one of the host's time zone", () => {
 
 test("a rule may have spaces and capitals, and names each unit once", () => {
   expect(parseKeep("7D, 4w")).toEqual(parseKeep("7d,4w"));
-  for (const text of ["", "0", "7x", "7d,", "7d,3d", "-1", "1.5d", "501"]) expect(parseKeep(text), text).toBeUndefined();
+  for (const text of ["", "0", "7x", "7d,", "7d,3d", "-1", "1.5d", "501"])
+    expect(parseKeep(text), text).toBeUndefined();
 });

@@ -20,7 +20,12 @@ export function afterBackupHandler(deps: ApiDeps, places: BackupPlaces): ApiHand
     const told = { hook: HOOK, domain, name, folder, ...facts.states.at(-1) };
     const env = { SOJOURN_VM: name, SOJOURN_FOLDER: folder };
     const { reason, output } = await runHook(path, told, { timeoutMs: HOOK_TIMEOUT_MS, env, signal });
-    deps.log[reason === undefined ? "info" : "error"](`hook ${reason === undefined ? "done" : "failed"}`, { hook: HOOK, domain, reason, output });
+    deps.log[reason === undefined ? "info" : "error"](`hook ${reason === undefined ? "done" : "failed"}`, {
+      hook: HOOK,
+      domain,
+      reason,
+      output,
+    });
     if (reason === undefined) return {};
     const said = output === "" ? "" : `: ${output.slice(-OUTPUT_CHARS_TOLD)}`;
     throw new NodeError("BACKUP_HOOK", { folder, path, reason: reason + said });

@@ -41,7 +41,10 @@ export class BackupPlaces {
     const open = <Value>(name: string, schema: z.ZodType<Value>, empty: Value): JsonFile<Value> => {
       const path = join(deps.dataDir, name);
       const onDamage = (error: unknown): void =>
-        deps.log.warn("a list of backup folders cannot be read, and starts empty", { path, reason: messageOf(error) });
+        deps.log.warn("a list of backup folders cannot be read, and starts empty", {
+          path,
+          reason: messageOf(error),
+        });
       return new JsonFile(path, { schema, empty, onDamage });
     };
     this.#permissions = open("backup-folders.json", Permissions, { folders: [] });

@@ -76,7 +76,9 @@ export class BackupRuns {
     const { placements, self } = this.#deps;
     return placements
       .views()
-      .flatMap(({ claim: { domain, name, host, state } }) => (host === self && state !== "gone" ? { domain, name } : []));
+      .flatMap(({ claim: { domain, name, host, state } }) =>
+        host === self && state !== "gone" ? { domain, name } : [],
+      );
   }
 
   /** Throws BACKUP_REFUSED. Any member can send a VM here, and must not choose where this host writes. */
@@ -93,7 +95,9 @@ export class BackupRuns {
         return LOOK_EVERY_MS;
       });
       // The only error is the wake-up.
-      await pause(waitMs, undefined, { signal: AbortSignal.any([signal, this.#woken.signal]) }).catch(() => undefined);
+      await pause(waitMs, undefined, { signal: AbortSignal.any([signal, this.#woken.signal]) }).catch(
+        () => undefined,
+      );
     }
   }
 
@@ -129,7 +133,10 @@ export class BackupRuns {
   /** Also true for a VM that has left. */
   async #isMoving(domain: string): Promise<boolean> {
     const { metadata, self } = this.#deps;
-    return (await hasMigration(metadata, "mayChangeOwner", domain)) || (await metadata.domains.get(domain))?.owner !== self;
+    return (
+      (await hasMigration(metadata, "mayChangeOwner", domain)) ||
+      (await metadata.domains.get(domain))?.owner !== self
+    );
   }
 
   async #run({ domain, name }: Vm, { folder, keep, quiesce }: BackupSchedule): Promise<void> {
@@ -140,7 +147,9 @@ export class BackupRuns {
     // A run that a migration or the daemon's stop ends has not failed: it is repeated afterwards.
     const isPutOff = async (): Promise<boolean> => signal.aborted || (await this.#isMoving(domain));
     const note: BackupSteps["note-backup"] = async (params, call) =>
-      params.failure !== undefined && (await isPutOff()) ? { domain } : this.#steps["note-backup"](params, call);
+      params.failure !== undefined && (await isPutOff())
+        ? { domain }
+        : this.#steps["note-backup"](params, call);
     const { failures = 0 } = this.#exceptions.get(domain) ?? {};
     const permission = this.#places.permissionFor(folder);
     this.#exceptions.delete(domain);
@@ -158,8 +167,18 @@ export class BackupRuns {
         ...(quiesce && { quiesce }),
         ...(permission.mount !== undefined && { mount: permission.mount }),
       };
-      const { point, readBytes, notes } = await backUpTo(this.#deps, { ...this.#steps, "note-backup": note }, { params, call });
-      log[notes === undefined ? "info" : "warn"]("a scheduled backup is done", { domain, folder, point, readBytes, notes });
+      const { point, readBytes, notes } = await backUpTo(
+        this.#deps,
+        { ...this.#steps, "note-backup": note },
+        { params, call },
+      );
+      log[notes === undefined ? "info" : "warn"]("a scheduled backup is done", {
+        domain,
+        folder,
+        point,
+        readBytes,
+        notes,
+      });
       await labels.changeDomain(domain, (before) => {
         const schedule = scheduleIn(before);
         return schedule?.folder === folder ? { ...before, backup: { ...schedule, doneMs: beganMs } } : before;
@@ -182,5 +201,10 @@ export function scheduleOfAll(all: BackupTerms, name: string): BackupSchedule {
 
 function forbiddenFolder({ hostName: host }: ApiDeps, name: string, folder: string): NodeError {
   const remedy = `type ${toType`sojourn allow --folder ${folder}`} on ${host}`;
-  return new NodeError("BACKUP_REFUSED", { domain: name, host, reason: `${host} does not let schedules write to ${folder}`, remedy });
+  return new NodeError("BACKUP_REFUSED", {
+    domain: name,
+    host,
+    reason: `${host} does not let schedules write to ${folder}`,
+    remedy,
+  });
 }

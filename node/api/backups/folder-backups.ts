@@ -9,7 +9,10 @@ import { FolderProcess } from "./folder-process.ts";
 
 export type BackupSteps = Pick<ApiHandlers, BackupCall>;
 
-export function folderBackupHandlers(deps: ApiDeps, steps: BackupSteps): Pick<ApiHandlers, "locate" | "backup-to"> {
+export function folderBackupHandlers(
+  deps: ApiDeps,
+  steps: BackupSteps,
+): Pick<ApiHandlers, "locate" | "backup-to"> {
   return {
     locate: async ({ domain }) => {
       const owner = await liveOwner(deps, domain);

@@ -79,7 +79,11 @@ export function lastBackupHandlers(
       const detail = await plain.show(params, call);
       const [backup] = await backups.of(({ id }) => id === detail.id);
       const schedule = scheduleIn(deps.labels.ofDomain(detail.id, detail.host));
-      return { ...detail, ...(backup && { backup }), ...(schedule && { backupSchedule: scheduleField(schedule) }) };
+      return {
+        ...detail,
+        ...(backup && { backup }),
+        ...(schedule && { backupSchedule: scheduleField(schedule) }),
+      };
     },
     metrics: async (params, call) => {
       const own = backups.of(({ host }) => host === deps.self);
@@ -209,7 +213,10 @@ export class LastBackups {
       const record = records.get(id);
       const backup = record && lastBackupOf(record, { name, nowMs });
       const schedule = backup && scheduleIn(this.#deps.labels.ofDomain(id, host));
-      return (schedule ? { ...backup, isOverdue: isOverdue(schedule), scheduledTo: schedule.folder } : backup) ?? [];
+      return (
+        (schedule ? { ...backup, isOverdue: isOverdue(schedule), scheduledTo: schedule.folder } : backup) ??
+        []
+      );
     });
   }
 
@@ -274,7 +281,8 @@ export function backupProblems({ backups = [] }: { backups?: readonly LastBackup
 function wantsOf({ name, last, ageSeconds = 0, isOverdue, failure, scheduledTo }: LastBackup): Want[] {
   const good =
     last === undefined ? "it has no good backup" : `its last good backup is ${roughly(ageSeconds)} old`;
-  const end = scheduledTo === undefined ? toType`sojourn backup ${name} --forget` : toType`sojourn end backup ${name}`;
+  const end =
+    scheduledTo === undefined ? toType`sojourn backup ${name} --forget` : toType`sojourn end backup ${name}`;
   const forget = `if ${name} needs no backups, ${end} ends this reminder`;
   if (failure !== undefined) {
     const { at, hostName: host, reason } = failure;

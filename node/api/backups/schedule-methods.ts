@@ -60,7 +60,8 @@ export function scheduleHandlers(
           if (backup === "none" || (backup !== undefined && !backup.isOfAll)) return { ...rest, backup };
           return all === undefined ? rest : { ...rest, backup: continued(scheduleOfAll(all, name), backup) };
         });
-        if (before !== undefined && runs.scheduleOf(domain) === undefined) await backups.note({ domain, forget: true });
+        if (before !== undefined && runs.scheduleOf(domain) === undefined)
+          await backups.note({ domain, forget: true });
         await labels.tellAll(domain);
       }
       runs.wake();
@@ -104,10 +105,14 @@ export function scheduleHandlers(
 function changed(before: BackupTerms | undefined, { off: _, ...change }: Change): BackupTerms {
   const { folder, everyMs, at, keep, quiesce } = { ...before, ...change };
   if (folder === undefined || everyMs === undefined)
-    throw new NodeError("USAGE", { reason: "a new schedule needs a folder and an interval: --to and --every" });
+    throw new NodeError("USAGE", {
+      reason: "a new schedule needs a folder and an interval: --to and --every",
+    });
   const isInDays = everyMs % DAY_MS === 0;
   if (change.at !== undefined && !isInDays)
-    throw new NodeError("USAGE", { reason: "a time of day needs an interval of whole days, such as --every 1d" });
+    throw new NodeError("USAGE", {
+      reason: "a time of day needs an interval of whole days, such as --every 1d",
+    });
   return {
     folder,
     everyMs,
@@ -125,9 +130,14 @@ function continued(schedule: BackupSchedule, before: BackupSchedule | undefined)
 }
 
 /** Leaves out hosts that do not answer. */
-async function listingsElsewhere({ membership, reader, self }: ApiDeps, domain: string): Promise<BackupListing[]> {
+async function listingsElsewhere(
+  { membership, reader, self }: ApiDeps,
+  domain: string,
+): Promise<BackupListing[]> {
   const hosts = membership.active().filter((host) => host !== self && membership.statusOf(host) === "alive");
   const request = { method: "backups-here", params: { domain } } as const;
-  const answers = await Promise.allSettled(hosts.slice(0, HOSTS_MAX).map((host) => reader.read(host, request, ANSWER_MS)));
+  const answers = await Promise.allSettled(
+    hosts.slice(0, HOSTS_MAX).map((host) => reader.read(host, request, ANSWER_MS)),
+  );
   return answers.flatMap((answer) => (answer.status === "fulfilled" ? answer.value : []));
 }

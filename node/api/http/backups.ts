@@ -7,7 +7,11 @@ import { BackupScheduled } from "../../contract/schemas/backup-schedules.ts";
 import { type Route, route } from "./route.ts";
 
 const Schedule = z.strictObject({
-  everySeconds: z.int().min(BACKUP_EVERY_MS.min / 1000).max(BACKUP_EVERY_MS.max / 1000).exactOptional(),
+  everySeconds: z
+    .int()
+    .min(BACKUP_EVERY_MS.min / 1000)
+    .max(BACKUP_EVERY_MS.max / 1000)
+    .exactOptional(),
   ...METHODS["schedule-backup"].params.pick({ folder: true, at: true, keep: true, quiesce: true }).shape,
 });
 
@@ -42,7 +46,10 @@ export function backupRoutes(): Route[] {
       role: "operate",
       summary: "Begin a run of the VM's schedule now",
       answers: { 202: BackupScheduled },
-      run: async ({ path: { domain = "" }, call }) => ({ status: 202, body: await call("run-backup", { domain }) }),
+      run: async ({ path: { domain = "" }, call }) => ({
+        status: 202,
+        body: await call("run-backup", { domain }),
+      }),
     }),
   ];
 }

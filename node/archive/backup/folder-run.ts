@@ -28,7 +28,12 @@ export async function backUpToFolder(
       const former = folder.states.map(pointId).at(-1);
       const backup = await fill(daemon, folder, { request, listener });
       const facts = { states: folder.states, ...(former && { former }), ...(mount && { mount }) };
-      await daemon.call("after-backup", { domain: backup.domain, name: backup.name, folder: folder.path, ...facts });
+      await daemon.call("after-backup", {
+        domain: backup.domain,
+        name: backup.name,
+        folder: folder.path,
+        ...facts,
+      });
       return backup;
     } catch (error) {
       throw folder.explained(error);
@@ -75,5 +80,12 @@ async function fill(
   });
   const notes = [...(backup.notes ?? []), ...(await folder.commit(backup))];
   const olderStates = folder.states.slice(0, -1);
-  return { ...backup, notes, folder: folder.path, readBytes, checkedBytes, ...(olderStates.length > 0 && { olderStates }) };
+  return {
+    ...backup,
+    notes,
+    folder: folder.path,
+    readBytes,
+    checkedBytes,
+    ...(olderStates.length > 0 && { olderStates }),
+  };
 }

@@ -22,7 +22,9 @@ export async function serveFolder(source: FolderSource, later: CloseLater): Prom
     return { uri: nbdUri(name, unixPath), sizeBytes: store.sizeBytes };
   };
   const disks = vbds.map(({ name, format }, vbd) => ({ name, format, ...serve(name, source.stores[vbd]!) }));
-  const bases = new Map(layersOf(settings).flatMap((layer) => ("disk" in layer ? [[layerName(layer), layer]] : [])));
+  const bases = new Map(
+    layersOf(settings).flatMap((layer) => ("disk" in layer ? [[layerName(layer), layer]] : [])),
+  );
   const layers = [...source.layers].flatMap(([file, store]) => {
     const base = bases.get(file);
     return base === undefined ? [] : { file, format: base.format, isBase: true, ...serve(file, store) };

@@ -52,7 +52,10 @@ export const backupScheduleMethods = {
     params: domainParams,
     result: z.array(BackupListing).readonly(),
     audited: false,
-    http: { path: "/domains/{domain}/backups", summary: "The states in the VM's backup folders, on all hosts" },
+    http: {
+      path: "/domains/{domain}/backups",
+      summary: "The states in the VM's backup folders, on all hosts",
+    },
   }),
   /** Lists the last backup of each VM that has had one. */
   "last-backups": method({ params: noParams, result: z.array(LastBackup).readonly(), audited: false }),

@@ -90,7 +90,10 @@ export const backupMethods = {
         domain: reference,
         from: path.exactOptional(),
         daemonReads: z
-          .strictObject({ isSalvage: z.boolean().describe("accept a damaged backup"), point: reference.describe("a state of the folder: its point or its date").exactOptional() })
+          .strictObject({
+            isSalvage: z.boolean().describe("accept a damaged backup"),
+            point: reference.describe("a state of the folder: its point or its date").exactOptional(),
+          })
           .describe("the daemon opens the folder `from`")
           .exactOptional(),
         point: reference.exactOptional(),

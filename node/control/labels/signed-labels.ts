@@ -33,7 +33,12 @@ const Home = z.object({
   endsAtArrival: Flag,
 });
 
-const Backup = z.object({ ...BackupTerms.shape, sinceMs: TimeMs, doneMs: TimeMs.exactOptional(), isOfAll: Flag });
+const Backup = z.object({
+  ...BackupTerms.shape,
+  sinceMs: TimeMs,
+  doneMs: TimeMs.exactOptional(),
+  isOfAll: Flag,
+});
 
 const Record = z.union([
   Head.extend({

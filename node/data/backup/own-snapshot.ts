@@ -13,7 +13,8 @@ import type { ReadGuard } from "../transfer/read-guard.ts";
 import { MARKS_MAX } from "./backup-marks.ts";
 import type { DiskSnapshot, SnapshotRequest } from "./disk-snapshot.ts";
 
-export type OwnSnapshotDeps = SnapshotDeps & { domains: StoppedDeps & Pick<HostDomains, "jobs" | "writesNow">;
+export type OwnSnapshotDeps = SnapshotDeps & {
+  domains: StoppedDeps & Pick<HostDomains, "jobs" | "writesNow">;
   /** Knows the writes since the backups that the VM's earlier hosts have made. */
   earlierBackups?: Pick<PointSources, "hasBackup" | "sinceBackup">;
 };

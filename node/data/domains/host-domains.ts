@@ -49,7 +49,7 @@ export type HostDomainsDeps = HostVbdsDeps &
   };
 
 /** Per disk: the blocks that were written, and why their list cannot be trusted; undefined if it can. */
-type Writes = { written: readonly BlockBitmap[]; untrusted: readonly (string | undefined)[] };
+export type Writes = { written: readonly BlockBitmap[]; untrusted: readonly (string | undefined)[] };
 
 /** `isDrain`: `undrain` has to start the VM again. `isOvertaken`: `destroy` was called during the shutdown. */
 type Shutdown = { isDrain: boolean; isOvertaken: boolean; ended: Promise<DomainRecord> };

@@ -114,8 +114,14 @@ export class ReplicaLacks {
 
   /** Returns `since` for all hosts and points for which it is known, and then the writes since each backup, newest first. */
   all(): Lack[] {
-    const ofReplicas = [...this.#since].flatMap(([host, points]) => points.map((each) => ({ host, ...each })));
-    const ofBackups = [...this.#writes.marks].map(([name, writes]) => ({ host: backupAsHost(name), point: NO_POINT, writes }));
+    const ofReplicas = [...this.#since].flatMap(([host, points]) =>
+      points.map((each) => ({ host, ...each })),
+    );
+    const ofBackups = [...this.#writes.marks].map(([name, writes]) => ({
+      host: backupAsHost(name),
+      point: NO_POINT,
+      writes,
+    }));
     return [...ofReplicas, ...ofBackups.toReversed()].flatMap(({ host, point, writes }) => {
       const blocks = writes.peek();
       return blocks ? [{ host, point, blocks }] : [];

@@ -340,7 +340,10 @@ export class Replication {
   }
 
   /** Carries what the replicas lack across migrations and restarts of the daemon. */
-  get lacking(): Pick<PointSources, "lacks" | "whyUnknown" | "expect" | "resume" | "closeAll"> {
+  get lacking(): Pick<
+    PointSources,
+    "lacks" | "whyUnknown" | "expect" | "resume" | "closeAll" | "hasBackup" | "sinceBackup"
+  > {
     return this.#sources;
   }
 

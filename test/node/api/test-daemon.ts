@@ -20,6 +20,15 @@ export type TestDaemon = AsyncDisposable & {
 /** All methods of the control API. If a test gives no handler for one, calling it returns an error that says so. */
 const METHODS: { [M in ApiMethod]: true } = {
   info: true,
+  "after-backup": true,
+  "allow-folder": true,
+  "allowed-folders": true,
+  backups: true,
+  "backups-here": true,
+  "last-backups": true,
+  "run-backup": true,
+  "schedule-all-backups": true,
+  "schedule-backup": true,
   hosts: true,
   inventory: true,
   "best-replicas": true,

@@ -56,6 +56,7 @@ const EXAMPLES: { [Code in NodeErrorCode]: NodeErrorFacts<Code> } = {
   },
   RESTORE_UNFINISHED: { domain: "web", reason: "libvirt does not answer" },
   RESTORE_FAILED: { reason: "the connection to beta was lost" },
+  BACKUP_HOOK: { folder: "/backup/web", path: "/hooks/post-backup", reason: "it ended with exit code 1" },
   BACKUP_FOLDER: { folder: "/backup/web", reason: "another backup writes there now", remedy: "wait for it" },
   TRIAL_REFUSED: {
     domain: "web",

@@ -19,7 +19,8 @@ it.each([
   const path = join(folder, layerName(OLD));
   writeFileSync(path, "k");
   const notes = await dropLayers(folder, {
-    former: [{ config: withLayers(CONFIG, [OLD]) }], older: [],
+    former: [{ config: withLayers(CONFIG, [OLD]) }],
+    older: [],
     present: { config },
   });
   expect(existsSync(path)).toBe(stays);

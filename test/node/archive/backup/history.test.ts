@@ -2,7 +2,17 @@
 
 import { execFileSync, spawnSync } from "node:child_process";
 import { hash, randomBytes } from "node:crypto";
-import { existsSync, mkdtempSync, readdirSync, readFileSync, rmSync, statSync, symlinkSync, truncateSync, writeFileSync } from "node:fs";
+import {
+  existsSync,
+  mkdtempSync,
+  readdirSync,
+  readFileSync,
+  rmSync,
+  statSync,
+  symlinkSync,
+  truncateSync,
+  writeFileSync,
+} from "node:fs";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { setImmediate as nextTurn } from "node:timers/promises";
@@ -78,10 +88,14 @@ async function listed(path = folder): Promise<string[]> {
 }
 
 async function expectWhole(path = folder): Promise<void> {
-  for (const point of await listed(path)) expect(await restored(point, { path }), point).toEqual(truth.get(point));
+  for (const point of await listed(path))
+    expect(await restored(point, { path }), point).toEqual(truth.get(point));
 }
 
-const logs = (): string[] => readdirSync(folder).filter((file) => file.includes(".undo-")).sort();
+const logs = (): string[] =>
+  readdirSync(folder)
+    .filter((file) => file.includes(".undo-"))
+    .sort();
 
 function overwrite(file: string, offset: number, bytes: Buffer = randomBytes(8)): void {
   const contents = readFileSync(join(folder, file));
@@ -171,7 +185,11 @@ test("a layer stays as long as a state needs it", async () => {
   await night({ keep: "2" });
   const without = { layers: [], settings: { hypervisor: "wasm", memoryBytes: 4 * MIB, config: "{}" } };
   await night(without);
-  expect(await closing(async (later) => (await (await openFolder(folder, later, { point: "1.1" })).describe()).layers)).toEqual([layer]);
+  expect(
+    await closing(
+      async (later) => (await (await openFolder(folder, later, { point: "1.1" })).describe()).layers,
+    ),
+  ).toEqual([layer]);
   await night(without);
   expect(existsSync(join(folder, layer))).toBe(false);
 });
@@ -213,7 +231,8 @@ test("the older states outlast an interrupted backup whose changes are lost", as
   vm.add("first", MIB).disks.set("root", root);
   const beforeCommit = () => void execFileSync("mkdir", ["-p", join(folder, "first.raw", "x")]);
   await expect(night({ beforeCommit })).rejects.toThrow();
-  for (const file of ["first.raw", "root.raw.changes", "root.raw.new"]) rmSync(join(folder, file), { recursive: true, force: true });
+  for (const file of ["first.raw", "root.raw.changes", "root.raw.new"])
+    rmSync(join(folder, file), { recursive: true, force: true });
   vm.write("root", 8 * BLOCK, 4 * BLOCK);
   await night();
   expect(await listed()).toEqual(["1.1", "1.2", "1.4"]);
@@ -239,7 +258,10 @@ test("damage in a log names the states that it affects, and the others are resto
 test.each([
   ["deleted", (path: string) => rmSync(path)],
   ["cut short", (path: string) => truncateSync(path, BLOCK)],
-  ["a link", (path: string) => execFileSync("mv", [path, join(top, "moved")]) && symlinkSync(join(top, "moved"), path)],
+  [
+    "a link",
+    (path: string) => execFileSync("mv", [path, join(top, "moved")]) && symlinkSync(join(top, "moved"), path),
+  ],
 ])("a log that is %s fails its states, and no later backup", async (_, harm) => {
   await nights(4);
   harm(join(folder, logs()[1]!));
@@ -277,27 +299,30 @@ test("a copy that was made with hard links keeps its files", async () => {
   await expectWhole();
 });
 
-test.skipIf(lackFor("ext4"))("the states outlast a full disk and a power cut, and a shorter rule makes room", async () => {
-  const disk = new SmallDisk("ext4");
-  try {
-    folder = join(disk.path, "web");
-    vm.add("root", 8 * MIB);
-    const rewrite = (keep: string) => {
-      vm.write("root", 0, 6 * MIB);
-      return night({ keep });
-    };
-    for (let count = 0; count < 3; count++) await rewrite("9");
-    disk.cutPower();
-    // The deletion of this file need not have reached the disk.
-    rmSync(join(folder, "root.raw.changes"), { force: true });
-    disk.fill(9 * MIB);
-    await expect(rewrite("9")).rejects.toThrow("disk is full");
-    expect([await listed(), logs().length]).toEqual([["1.1", "1.2", "1.3"], 2]);
-    await expectWhole();
-    await rewrite("2");
-    expect(await listed()).toEqual(["1.3", "1.5"]);
-    await expectWhole();
-  } finally {
-    disk.remove();
-  }
-});
+test.skipIf(lackFor("ext4"))(
+  "the states outlast a full disk and a power cut, and a shorter rule makes room",
+  async () => {
+    const disk = new SmallDisk("ext4");
+    try {
+      folder = join(disk.path, "web");
+      vm.add("root", 8 * MIB);
+      const rewrite = (keep: string) => {
+        vm.write("root", 0, 6 * MIB);
+        return night({ keep });
+      };
+      for (let count = 0; count < 3; count++) await rewrite("9");
+      disk.cutPower();
+      // The deletion of this file need not have reached the disk.
+      rmSync(join(folder, "root.raw.changes"), { force: true });
+      disk.fill(9 * MIB);
+      await expect(rewrite("9")).rejects.toThrow("disk is full");
+      expect([await listed(), logs().length]).toEqual([["1.1", "1.2", "1.3"], 2]);
+      await expectWhole();
+      await rewrite("2");
+      expect(await listed()).toEqual(["1.3", "1.5"]);
+      await expectWhole();
+    } finally {
+      disk.remove();
+    }
+  },
+);
