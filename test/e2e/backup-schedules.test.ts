@@ -73,8 +73,8 @@ test("a schedule needs an allowed folder, and only its named options change", as
   await expect(
     alpha.call("schedule-backup", { domain: "web", folder, everyMs: 60_000 }),
   ).rejects.toMatchObject({ code: "BACKUP_REFUSED" });
-  const escape = { domain: "web", folder: `${top}/../x`, everyMs: 60_000 };
-  await expect(alpha.call("schedule-backup", escape)).rejects.toThrow("without . and ..");
+  const outside = { domain: "web", folder: `${top}/../x`, everyMs: 60_000 };
+  await expect(alpha.call("schedule-backup", outside)).rejects.toThrow("without . and ..");
   const { stdout, stderr } = await sojourn(
     alpha,
     "backup",
