@@ -4,8 +4,15 @@ export const DAY_MS = 86_400_000;
 export const BACKUP_EVERY_MS = { min: 10_000, max: 366 * DAY_MS } as const;
 export const TIME_OF_DAY: RegExp = /^(?:[01]\d|2[0-3]):[0-5]\d$/;
 
-/** `at`: the local time of the runs, as `02:00`, if they are whole days apart. `keep`: see retention.ts. */
-export type BackupTerms = { folder: string; everyMs: number; at?: string; keep?: string; quiesce?: true };
+/** `at`: the local time of the runs, as `02:00`, if they are whole days apart. `keep`: see retention.ts. `without`: the disks to leave out. */
+export type BackupTerms = {
+  folder: string;
+  everyMs: number;
+  at?: string;
+  keep?: string;
+  without?: readonly string[];
+  quiesce?: true;
+};
 
 export type BackupSchedule = BackupTerms & {
   /** When the schedule was set. */

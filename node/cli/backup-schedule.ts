@@ -18,6 +18,7 @@ export type ScheduleOptions = ApiOptions & {
   every?: number;
   at?: string;
   keep?: string;
+  without?: string[];
   quiesce?: boolean;
   all?: boolean;
   off?: boolean;
@@ -43,13 +44,14 @@ export async function scheduleBackups(
   domain: string | undefined,
   options: ScheduleOptions,
 ): Promise<void> {
-  const { to, every, at, keep, quiesce, off } = options;
+  const { to, every, at, keep, without, quiesce, off } = options;
   const folder = to === undefined ? undefined : await lastingPath(to);
   const change: Change = {
     ...(folder !== undefined && { folder }),
     ...(every !== undefined && { everyMs: every }),
     ...(at !== undefined && { at }),
     ...(keep !== undefined && { keep }),
+    ...(without && { without }),
     ...(quiesce && { quiesce }),
     ...(off && { off }),
   };
@@ -106,11 +108,20 @@ function rowText({ name, schedule }: BackupScheduled): string {
   return `${printable(`${name} ${text}`)}\n`;
 }
 
-export function formatSchedule({ folder, everyMs, at, keep, quiesce, nextAt }: ScheduledBackup): string {
+export function formatSchedule({
+  folder,
+  everyMs,
+  at,
+  keep,
+  without,
+  quiesce,
+  nextAt,
+}: ScheduledBackup): string {
   const every = everyMs === DAY_MS ? "day" : formatDuration(everyMs);
   return [
     `to ${folder} every ${every}${at === undefined ? "" : ` at ${at}`}`,
     keep !== undefined && `keeps ${keep}`,
+    without && `without ${without.join(", ")}`,
     quiesce && "only if frozen",
     Date.parse(nextAt) <= Date.now() ? "a run is due" : `next at ${localText(nextAt)}`,
   ]

@@ -38,6 +38,11 @@ export function addBackup(program: Command): void {
       "with --to: from now on keep older states, such as 7d,4w,6m; 1 keeps only the newest",
       keepRule,
     )
+    .option(
+      "--without <disks>",
+      'with --to: leave these disks out, separated by commas; "" for none',
+      diskNames,
+    )
     .addOption(
       scheduling(
         "--every <duration>",
@@ -109,16 +114,17 @@ export function addBackup(program: Command): void {
       if (from !== undefined && domain !== undefined)
         throw new UsageError("--from takes no VM: the folder says whose backup it has");
       if (from !== undefined) return readFolder(from, options);
-      const { all = false, every, at, off, keep } = options;
+      const { all = false, every, at, off } = options;
+      const terms = options.keep ?? options.without;
       if (all === (domain !== undefined)) throw new UsageError("name one VM, or add --all with --every");
-      // Without --to, --keep can only mean the schedule's rule.
+      // Without --to, these options can only mean those of the schedule.
       if (
         domain === undefined ||
         (every ?? at ?? off) !== undefined ||
-        (keep !== undefined && (to ?? run) === undefined)
+        (terms !== undefined && (to ?? run) === undefined)
       )
         return withClient(options, (client) => scheduleBackups(client, domain, options));
-      if (to === undefined && keep !== undefined) throw new UsageError("--keep needs --to");
+      if (to === undefined && terms !== undefined) throw new UsageError("--keep and --without need --to");
       return withClient(options, (client) => backUp(client, { domain, point, since, quiesce }, options));
     });
 }
@@ -134,6 +140,10 @@ function scheduling(flags: string, description: string): Option {
     "check",
     "forget",
   ]);
+}
+
+function diskNames(text: string): string[] {
+  return text.split(",").flatMap((name) => name.trim() || []);
 }
 
 function keepRule(text: string): string {
@@ -180,7 +190,7 @@ async function toFolder(
   domain: string,
   options: BackupOptions & { to: string },
 ): Promise<void> {
-  const { to, on: onHost, point, quiesce, check, replaceNewer, keep } = options;
+  const { to, on: onHost, point, quiesce, check, replaceNewer, keep, without } = options;
   const request = {
     domain,
     ...(point !== undefined && { point }),
@@ -188,6 +198,7 @@ async function toFolder(
     ...(check && { check }),
     ...(replaceNewer && { replaceNewer }),
     ...(keep !== undefined && { keep }),
+    ...(without && { without }),
   };
   const { ownerName, hasCopy } = await locate(client, domain);
   const there = onHost ?? (hasCopy ? undefined : ownerName);

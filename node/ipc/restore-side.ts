@@ -11,8 +11,14 @@ export type RestoredState = {
   /** The VM's generation at that time, if a backup folder names it. */
   generation?: number;
   settings: { hypervisor: string; memoryBytes: number; config: string };
-  /** `isPadded`: a qcow2 image is followed by zeroes up to `sizeBytes`. */
-  vbds: readonly { name: string; format: "raw" | "qcow2"; sizeBytes: number; isPadded: boolean }[];
+  /** `isPadded`: a qcow2 image is followed by zeroes up to `sizeBytes`. `isLeftOut`: the source has only its size. */
+  vbds: readonly {
+    name: string;
+    format: "raw" | "qcow2";
+    sizeBytes: number;
+    isPadded: boolean;
+    isLeftOut?: true;
+  }[];
   /** The file names of the layers that the source has. */
   layers?: readonly string[];
   /** Warnings about the restored state, for the user. */

@@ -241,6 +241,55 @@ test("a VM goes back to a point that another host keeps; replica and incremental
   expect(sha256(join(folder, "root.raw"))).toBe(good);
 });
 
+test("a disk that is left out stays as it is through a restore and its undo; a new VM gets an empty one", async () => {
+  const [swap, root] = [newDisk("partly-swap", 4), newDisk("partly-root")];
+  await createOff("partly", { swap, root });
+  const [folder, saved] = [inFolder("of-partly"), sha256(root)];
+  await sojournJson(alpha, "backup", "partly", "--to", folder, "--without", "swap");
+  expect(existsSync(join(folder, "swap.raw"))).toBe(false);
+  await refusal(alpha, ["backup", "partly", "--to", folder, "--without", "swap,root"], "USAGE");
+  await alpha.call("migrate", { domain: "partly", to: "beta" });
+  await beta.call("migrate", { domain: "partly", to: "alpha" });
+  const [later, { ino }] = [[write(swap, 0), write(root, 0)], statSync(swap)];
+
+  const { notes, replaced } = await restore(alpha, "partly", "--from", folder);
+  expect(notes).toContain("the backup has left swap out, so that disk stays as it is now");
+  expect([sha256(swap), statSync(swap).ino, sha256(root)]).toEqual([later[0], ino, saved]);
+  await restore(alpha, "partly", "--from", replaced!);
+  expect([sha256(swap), sha256(root)]).toEqual(later);
+  await alpha.call("migrate", { domain: "partly", to: "beta" });
+  const filesOn = async (host: ClusterHost, domain: string) =>
+    (await host.call("show", { domain })).vbdFiles!.map(({ path }) => path);
+  expect((await filesOn(beta, "partly")).map(sha256)).toEqual(later);
+
+  await restore(alpha, "partly", "--from", folder, "--as", "partly-old");
+  const [empty, copy] = await filesOn(alpha, "partly-old");
+  expect(readFileSync(empty!).equals(Buffer.alloc(4 * MIB))).toBe(true);
+  expect(sha256(copy!)).toBe(saved);
+});
+
+test.skipIf(!CAN_RUN_QEMU)("a new VM gets an empty qcow2 image of the size that was left out", async () => {
+  const [scratch, folder] = [inFolder("disks", "scratch.qcow2"), inFolder("of-scratchy")];
+  const vbds = [
+    { name: "root", path: newDisk("scratchy-root") },
+    { name: "scratch", path: scratch },
+  ];
+  await qemuImg("create", "-f", "qcow2", scratch, "40M");
+  await alpha.call("create", {
+    name: "scratchy",
+    hypervisor: "qemu",
+    memoryBytes: 64 * MIB,
+    config: "{}",
+    vbds,
+  });
+  await sojournJson(alpha, "backup", "scratchy", "--to", folder, "--without", "scratch");
+  await alpha.call("destroy", { domain: "scratchy" });
+  await restore(alpha, "scratchy", "--from", folder, "--as", "scratchy-old");
+  const { vbdFiles } = await alpha.call("show", { domain: "scratchy-old" });
+  const image = JSON.parse(await qemuImg("info", "--output=json", vbdFiles![1]!.path));
+  expect(image).toMatchObject({ format: "qcow2", "virtual-size": 40 * MIB });
+});
+
 test("a lost disk file and a lost VM are restored; wrong folders change nothing", async () => {
   const [disk, folder, copy] = [newDisk("wiki"), inFolder("of-wiki"), inFolder("copy-of-wiki")];
   await createOff("wiki", { root: disk });

@@ -139,7 +139,7 @@ export class BackupRuns {
     );
   }
 
-  async #run({ domain, name }: Vm, { folder, keep, quiesce }: BackupSchedule): Promise<void> {
+  async #run({ domain, name }: Vm, { folder, keep, without, quiesce }: BackupSchedule): Promise<void> {
     const { labels, log } = this.#deps;
     const [beganMs, ended] = [Date.now(), new AbortController()];
     const signal = AbortSignal.any([this.#stopped.signal, ended.signal]);
@@ -164,6 +164,7 @@ export class BackupRuns {
         domain,
         folder,
         ...(keep !== undefined && { keep }),
+        ...(without && { without }),
         ...(quiesce && { quiesce }),
         ...(permission.mount !== undefined && { mount: permission.mount }),
       };

@@ -103,7 +103,7 @@ export function scheduleHandlers(
 
 /** Changes only what the user has named. Throws USAGE. */
 function changed(before: BackupTerms | undefined, { off: _, ...change }: Change): BackupTerms {
-  const { folder, everyMs, at, keep, quiesce } = { ...before, ...change };
+  const { folder, everyMs, at, keep, without = [], quiesce } = { ...before, ...change };
   if (folder === undefined || everyMs === undefined)
     throw new NodeError("USAGE", {
       reason: "a new schedule needs a folder and an interval: --to and --every",
@@ -118,6 +118,7 @@ function changed(before: BackupTerms | undefined, { off: _, ...change }: Change)
     everyMs,
     ...(at !== undefined && isInDays && { at }),
     ...(keep !== undefined && { keep }),
+    ...(without.length > 0 && { without }),
     ...(quiesce && { quiesce }),
   };
 }

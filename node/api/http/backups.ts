@@ -12,7 +12,13 @@ const Schedule = z.strictObject({
     .min(BACKUP_EVERY_MS.min / 1000)
     .max(BACKUP_EVERY_MS.max / 1000)
     .exactOptional(),
-  ...METHODS["schedule-backup"].params.pick({ folder: true, at: true, keep: true, quiesce: true }).shape,
+  ...METHODS["schedule-backup"].params.pick({
+    folder: true,
+    at: true,
+    keep: true,
+    without: true,
+    quiesce: true,
+  }).shape,
 });
 
 export function backupRoutes(): Route[] {

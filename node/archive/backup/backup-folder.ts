@@ -53,6 +53,7 @@ import { dropLayers, keepLayer } from "./folder-layers.ts";
 import { LOCK_FILE, lockFolder } from "./folder-lock.ts";
 import { type Scrubbed, type ScrubOptions, scrubFolder } from "./folder-scrub.ts";
 import { HistoryWriter, removeUnusedLogs } from "./history-writer.ts";
+import type { PartialBackup } from "./left-out-disks.ts";
 import { type NamedState, statesOf } from "./older-states.ts";
 
 /** This file holds the space for the next `backup.json`, so that a full file system cannot prevent writing it. */
@@ -256,7 +257,7 @@ export class BackupFolder {
    * Updates the images from the temporary files. Call this when the daemon has confirmed that the data read is valid.
    * Returns notes for the user.
    */
-  async commit(backup: Backup): Promise<string[]> {
+  async commit(backup: PartialBackup): Promise<string[]> {
     const { domain, name, point, takenAt, generation, settings } = backup;
     const former = this.#list!;
     const images = [...this.#images.values()];
@@ -275,6 +276,7 @@ export class BackupFolder {
       takenAt,
       generation,
       ...settings,
+      leftOut: backup.leftOut,
       vbds,
       retired: this.#retired(former),
       sums: { files: this.#sums, checkedAt: this.#checkedAt },
@@ -323,7 +325,7 @@ export class BackupFolder {
           ]),
       ...next.retired.map(
         ({ from, to }) =>
-          `${name} no longer has the disk of ${from}; its last backup stays in ${this.#pathOf(to)} until you delete it`,
+          `${name} ${backup.leftOut?.some((disk) => from === `${disk.name}.${disk.format}`) ? "is backed up without" : "no longer has"} the disk of ${from}; its last backup stays in ${this.#pathOf(to)} until you delete it`,
       ),
       ...(isFirst && isBesideGuests
         ? [

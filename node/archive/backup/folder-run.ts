@@ -5,6 +5,7 @@ import type { Api, ApiEvent, Backup, FolderBackup } from "../../contract/api.ts"
 import { type Calls, pointId, reading, recorded, wholeWarnings } from "../../contract/backup-steps.ts";
 import { BackupFolder } from "./backup-folder.ts";
 import { mountHolding } from "./folder-mount.ts";
+import { type PartialBackup, withoutDisks } from "./left-out-disks.ts";
 
 type Request = Api["backup-to"]["params"];
 
@@ -72,13 +73,20 @@ async function fill(
   const checkedBytes = await folder.scrub({ isWhole: request.check === true, nowMs: Date.now(), onRead });
   listener.onChecked?.();
   let readBytes = 0;
+  let wanted: PartialBackup | undefined;
   const since = folder.base && pointId(folder.base);
   const backup = await reading(daemon, { ...request, since }, async (served) => {
     listener.warn(wholeWarnings(since, served));
     if (!request.replaceNewer) folder.spareNewer(served);
-    readBytes = await folder.read(served, request.keep);
+    wanted = await withoutDisks(served, request.without);
+    readBytes = await folder.read(wanted, request.keep);
   });
-  const notes = [...(backup.notes ?? []), ...(await folder.commit(backup))];
+  const lacking = (request.without ?? []).filter((name) => backup.vbds.every((vbd) => vbd.name !== name));
+  const notes = [
+    ...(backup.notes ?? []),
+    ...lacking.map((name) => `${backup.name} has no disk ${name} to leave out`),
+    ...(await folder.commit(wanted!)),
+  ];
   const olderStates = folder.states.slice(0, -1);
   return {
     ...backup,

@@ -21,7 +21,9 @@ export async function serveFolder(source: FolderSource, later: CloseLater): Prom
     exports.add({ name, description: name, store, readOnly: true, canMultiConn: true, listed: true });
     return { uri: nbdUri(name, unixPath), sizeBytes: store.sizeBytes };
   };
-  const disks = vbds.map(({ name, format }, vbd) => ({ name, format, ...serve(name, source.stores[vbd]!) }));
+  const disks = vbds.flatMap(({ name, format, isLeftOut }, vbd) =>
+    isLeftOut ? [] : { name, format, ...serve(name, source.stores[vbd]!) },
+  );
   const bases = new Map(
     layersOf(settings).flatMap((layer) => ("disk" in layer ? [[layerName(layer), layer]] : [])),
   );

@@ -41,7 +41,7 @@ import { lockFolder } from "./folder-lock.ts";
 import { checkHistory } from "./history-check.ts";
 import { olderImage } from "./older-image.ts";
 import { stateCalled } from "./older-states.ts";
-import { newestImage, type RestoredImage } from "./restored-image.ts";
+import { newestImage, RestoredImage, Zeroes } from "./restored-image.ts";
 
 /**
  * `dataDir`: this host's data folder. `isSalvage`: accept a damaged backup. `onRead`: progress of a damage scan. `point`:
@@ -104,6 +104,10 @@ async function open(folder: string, later: CloseLater, options: FolderOptions): 
     ? openOlder(folder, states, opening)
     : openNewest(folder, opening));
   const { domain, name, point, takenAt, generation, hypervisor, memoryBytes, config } = described;
+  for (const { index, ...disk } of described.leftOut ?? []) {
+    const store = new RestoredImage(new Zeroes(disk.sizeBytes), { ...disk, salvaged: [] });
+    images.splice(index, 0, { vbd: { ...disk, isPadded: false, isLeftOut: true }, store });
+  }
   const layers = openLayers(folder, config, later);
   // Ignore the folder's damaged layers: this host may have intact copies of them.
   for (const { file, damaged } of checks) if (damaged.length > 0) layers.delete(file);
@@ -146,7 +150,7 @@ type Opening = FolderOptions & { examined: ExaminedList & { list: BackupList }; 
 
 async function openNewest(folder: string, { examined, later, ...options }: Opening): Promise<Opened> {
   const { list } = examined;
-  const { point, takenAt, generation, hypervisor, memoryBytes, config } = list.next ?? list;
+  const { point, takenAt, generation, hypervisor, memoryBytes, config, leftOut } = list.next ?? list;
   const last = list.history?.states.at(-1);
   const other = last ? `${toType`--point ${last.point}`} restores the state before it` : OTHER_BACKUP;
   if (!point || !takenAt || !hypervisor || memoryBytes === undefined || config === undefined)
@@ -182,6 +186,7 @@ async function openNewest(folder: string, { examined, later, ...options }: Openi
       hypervisor,
       memoryBytes,
       config,
+      leftOut,
     },
     images,
     checks,

@@ -94,7 +94,7 @@ export class HistoryWriter {
   }
 
   #stateOf(list: BackupList): OlderState | undefined {
-    const { domain, name, point, takenAt, generation, hypervisor, memoryBytes, config } = list;
+    const { domain, name, point, takenAt, generation, hypervisor, memoryBytes, config, leftOut } = list;
     if (!point || !takenAt || !hypervisor || memoryBytes === undefined || config === undefined)
       return undefined;
     const vbds = imagesIn(this.#folder, list).map(({ disk, file, path, bytesMin }) => {
@@ -103,7 +103,7 @@ export class HistoryWriter {
       return { name: disk, file, sizeBytes, savedBlocks: 0, doubted };
     });
     const id = `${timeInName(list)}-${randomBytes(4).toString("hex")}`;
-    return { id, domain, name, point, takenAt, generation, hypervisor, memoryBytes, config, vbds };
+    return { id, domain, name, point, takenAt, generation, hypervisor, memoryBytes, config, leftOut, vbds };
   }
 
   /** Returns how many blocks the disk's log has afterwards. */

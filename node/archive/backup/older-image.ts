@@ -1,7 +1,5 @@
 /** Reads one disk of a backup folder's older state. */
 
-import type { Extent } from "../../../storage/blocks/block-store.ts";
-import { ReadOnlyStore } from "../../../storage/blocks/read-only-store.ts";
 import { StorageError } from "../../../storage/errors.ts";
 import { isPresent } from "../../../storage/files/missing.ts";
 import { PointView } from "../../../storage/logs/point-view.ts";
@@ -12,7 +10,7 @@ import type { BackupList, OlderDisk, OlderState } from "../../data/backup/backup
 import { imagesIn, openSums } from "../../data/backup/folder-files.ts";
 import type { CloseLater } from "../../system/closing.ts";
 import { isWhole, readLog, wayTo } from "./older-states.ts";
-import { mergedImage, RestoredImage } from "./restored-image.ts";
+import { mergedImage, RestoredImage, Zeroes } from "./restored-image.ts";
 
 /** `states`: the wanted one, and all later ones. `isSalvage`: take damaged blocks as they are, and go on without lost logs. */
 export type OlderWish = {
@@ -55,16 +53,4 @@ export async function olderImage(
     sizeBytes,
     salvaged: isSalvage ? [{ offset: 0, length: sizeBytes }] : [],
   });
-}
-
-class Zeroes extends ReadOnlyStore {
-  read(_: number, target: Uint8Array): undefined {
-    target.fill(0);
-  }
-
-  async extents(offset: number, length: number): Promise<Extent[]> {
-    return [{ offset, length, zero: true, hole: true }];
-  }
-
-  async close(): Promise<void> {}
 }

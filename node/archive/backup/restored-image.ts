@@ -2,7 +2,7 @@
 
 import { statSync } from "node:fs";
 import { BLOCK_SIZE_BYTES } from "../../../protocol/units.ts";
-import { type BlockStore, blocksTouched } from "../../../storage/blocks/block-store.ts";
+import { type BlockStore, blocksTouched, type Extent } from "../../../storage/blocks/block-store.ts";
 import { DeviceBlockStore } from "../../../storage/blocks/device-block-store.ts";
 import type { ByteRange } from "../../../storage/blocks/fd-block-store.ts";
 import { ReadOnlyStore } from "../../../storage/blocks/read-only-store.ts";
@@ -74,5 +74,17 @@ export class RestoredImage extends ReadOnlyStore {
   }
 
   /** Does nothing: the caller's `later` clean-up closes the files. */
+  async close(): Promise<void> {}
+}
+
+export class Zeroes extends ReadOnlyStore {
+  read(_: number, target: Uint8Array): undefined {
+    target.fill(0);
+  }
+
+  async extents(offset: number, length: number): Promise<Extent[]> {
+    return [{ offset, length, zero: true, hole: true }];
+  }
+
   async close(): Promise<void> {}
 }

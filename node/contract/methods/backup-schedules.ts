@@ -13,7 +13,7 @@ const change = {
   everyMs: BackupTerms.shape.everyMs.exactOptional(),
   off: z.literal(true).describe("end the schedule; no backup is deleted").exactOptional(),
 };
-const CHANGED = ["folder", "everyMs", "at", "keep", "quiesce", "off"];
+const CHANGED = ["folder", "everyMs", "at", "keep", "without", "quiesce", "off"];
 
 export const backupScheduleMethods = {
   /** Sets, changes or ends a VM's schedule. Its host must allow the folder. */

@@ -4,7 +4,14 @@ import { z } from "zod";
 import { bandwidth, domainParams, name, noParams, path, reference } from "../fields.ts";
 import { method, TO_NAMED_HOST, TO_OWNER } from "../method.ts";
 import { FolderFacts } from "../schemas/backup-schedules.ts";
-import { BackupRecord, FolderBackup, KeepRule, Restored, RestoreNews } from "../schemas/backups.ts";
+import {
+  BackupRecord,
+  FolderBackup,
+  KeepRule,
+  LeftOutNames,
+  Restored,
+  RestoreNews,
+} from "../schemas/backups.ts";
 import { Protection } from "../schemas/replication.ts";
 
 export const backupMethods = {
@@ -33,11 +40,12 @@ export const backupMethods = {
       check: z.boolean().describe("check and mend the whole folder, not only a slice").exactOptional(),
       replaceNewer: z.boolean().describe("replace the folder's backup even if it is newer").exactOptional(),
       keep: KeepRule.exactOptional(),
+      without: LeftOutNames.exactOptional(),
       mount: path.describe("fail if this mount point above the folder is empty").exactOptional(),
     }),
     event: FolderBackup.pick({ checkedBytes: true }),
     result: FolderBackup,
-    audited: ["folder", "point", "quiesce", "check", "replaceNewer", "keep"],
+    audited: ["folder", "point", "quiesce", "check", "replaceNewer", "keep", "without"],
     forwarded: TO_OWNER,
   }),
   /** Lists the folder's states for `points`, and runs `hooks/post-backup`. The caller keeps the folder locked meanwhile. */

@@ -2,7 +2,7 @@
 
 import { z } from "zod";
 import { BACKUP_EVERY_MS, TIME_OF_DAY } from "../../../protocol/backup-schedule.ts";
-import { FolderStates, KeepRule } from "./backups.ts";
+import { FolderStates, KeepRule, LeftOutNames } from "./backups.ts";
 import { Time } from "./values.ts";
 
 /** A schedule's folder may come from another host, so it has to be plain enough to compare. */
@@ -16,6 +16,7 @@ export const BackupTerms = z.strictObject({
   everyMs: z.int().min(BACKUP_EVERY_MS.min).max(BACKUP_EVERY_MS.max),
   at: z.string().regex(TIME_OF_DAY).describe("the local time of the runs, such as 02:00").exactOptional(),
   keep: KeepRule.exactOptional(),
+  without: LeftOutNames.exactOptional(),
   quiesce: z.literal(true).describe("a run fails unless the guest's file systems are frozen").exactOptional(),
 });
 

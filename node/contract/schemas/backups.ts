@@ -28,6 +28,12 @@ export const KeepRule = z
   .refine((text) => parseKeep(text) !== undefined, KEEP_RULE)
   .describe("which older states the folder keeps from now on, such as 7d,4w,6m");
 
+export const LeftOutNames = z
+  .array(z.string().min(1).max(64))
+  .max(16)
+  .readonly()
+  .describe("the disks to leave out");
+
 /** The states of a backup folder, oldest first. */
 export const FolderStates = z
   .array(z.strictObject({ point: z.string().max(256), takenAt: Time }))

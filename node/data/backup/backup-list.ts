@@ -56,6 +56,15 @@ const Sums = z.object({
   listSha256: z.string().optional(),
 });
 
+/** A disk that the backup lacks on purpose. `index`: its place among the VM's disks. `sizeBytes`: what the guest sees. */
+const LeftOutDisk = z.object({
+  name: z.string(),
+  format: z.enum(["raw", "qcow2"]),
+  index: z.int().min(0),
+  sizeBytes: z.int().min(1),
+});
+export type LeftOutDisk = z.infer<typeof LeftOutDisk>;
+
 /** The description of one complete backup. `generation` is missing in folders of version 5344a258 and before. */
 const described = {
   point: z.string(),
@@ -64,6 +73,7 @@ const described = {
   hypervisor: z.string(),
   memoryBytes: z.int(),
   config: z.string(),
+  leftOut: z.array(LeftOutDisk).optional(),
   sums: Sums.optional(),
 };
 
@@ -220,9 +230,10 @@ export function listText(list: BackupList): string {
   const stored = structuredClone(list);
   const { sums } = stored.next ?? stored;
   if (sums !== undefined) sums.listSha256 = sha256Of(list);
-  // The merge of an earlier release would break the older states. Such a release refuses a list without `vbds`.
+  // An earlier release would break the older states, and remove a disk that is left out. It refuses a list without `vbds`.
+  const isNewer = (stored.history ?? (stored.next ?? stored).leftOut) !== undefined;
   const { vbds: disks, ...fields } = stored;
-  return `${JSON.stringify(stored.history ? { ...fields, disks } : stored, null, 2)}\n`;
+  return `${JSON.stringify(isNewer ? { ...fields, disks } : stored, null, 2)}\n`;
 }
 
 export async function writeList(folder: string, list: BackupList): Promise<void> {

@@ -1,10 +1,10 @@
 /** Copies the disks and layers of a restore from their source to new files. */
 
-import { truncate } from "node:fs/promises";
+import { truncate, writeFile } from "node:fs/promises";
 import { toType } from "../../../protocol/command-text.ts";
-import { layerName } from "../../../protocol/layers.ts";
+import { formatOfLayerName, layerName } from "../../../protocol/layers.ts";
 import type { BlockStore } from "../../../storage/blocks/block-store.ts";
-import { WrongLayer } from "../../../storage/blocks/layer-file.ts";
+import { syncPath, WrongLayer } from "../../../storage/blocks/layer-file.ts";
 import { coverClusters } from "../../../storage/blocks/qcow2-layout.ts";
 import { reservedBytesOf } from "../../../storage/blocks/reserved-space.ts";
 import { type Reserve, SpaceMeter, spaceAt } from "../../../storage/files/free-space.ts";
@@ -12,6 +12,7 @@ import { allocateInFull } from "../../../storage/files/full-allocation.ts";
 import { isMissing } from "../../../storage/files/missing.ts";
 import { sizeOfPath } from "../../../storage/files/path-size.ts";
 import { type CloseLater, closing } from "../../system/closing.ts";
+import { qemuImg } from "../../system/run.ts";
 import { formatSize } from "../../system/sizes.ts";
 import { openCopy } from "../attachment/copy-attachment.ts";
 import { contentsOf, createImage, type TakeSpace, writeSparse } from "../backup/image-blocks.ts";
@@ -44,11 +45,11 @@ export type Fetch = {
 /** Puts the VM's layers where its restored disks need them. `offered`: the names of those that the source has. */
 export async function fetchLayers(
   deps: StoredLayersDeps,
-  { record, disks }: Plan,
+  { record, disks, untouched }: Plan,
   { source, signal, offered }: Pick<Fetch, "source" | "signal"> & { offered: readonly string[] },
 ): Promise<void> {
   const { layers } = deps.domains;
-  const needed = await layers.neededBy(record, disks);
+  const needed = await layers.neededBy(record, [...disks, ...untouched]);
   await layers.claim(record.id, needed);
   for (const placed of needed) {
     const { layer } = placed;
@@ -115,6 +116,7 @@ async function fetchDisk(
 ): Promise<void> {
   const { source, signal, progress } = fetch;
   const { index, staged, format, sizeBytes, isPadded } = disk;
+  if (disk.isLeftOut && format === "qcow2") return createEmptyQcow2(disk);
   const take = meterAt(staged, fetch.reserves);
   const image = later(await createImage(staged, disk));
   const present = fetch.isRemote ? openPresent(disk, later) : undefined;
@@ -152,6 +154,14 @@ async function fetchDisk(
     qcow2SizeOf(staged, 0, disk.layer);
   }
   await image.flush();
+}
+
+async function createEmptyQcow2({ staged, sizeBytes, layer }: PlannedDisk): Promise<void> {
+  const base = layer === undefined ? [] : ["-u", "-b", layer, "-F", formatOfLayerName(layer)!];
+  // Create the file first, so that only the daemon's user can read it.
+  await writeFile(staged, "", { flag: "wx", mode: 0o600 });
+  await qemuImg(["create", "-q", "-f", "qcow2", ...base, staged, `${sizeBytes}`]);
+  await syncPath(staged);
 }
 
 /** Returns undefined if the VM has no such disk, or its file is missing or damaged. */

@@ -227,7 +227,8 @@ export class PendingRestores {
     }
     const missing: string[] = [];
     for (const vbd of await domains.vbds.vbdsOf(committed)) {
-      const move = moves.find(({ name }) => name === vbd.name)!;
+      const move = moves.find(({ name }) => name === vbd.name);
+      if (move === undefined) continue;
       if (await isOutOfReach(vbd, move)) {
         missing.push(move.staged);
         continue;

@@ -44,7 +44,10 @@ function topOf(paths: HostPaths): string {
 }
 
 type Keeping = {
-  plan: Pick<Plan, "stamp"> & { disks: readonly Pick<PlannedDisk, "present" | "place" | "isFixed">[] };
+  plan: Pick<Plan, "stamp"> &
+    Partial<Pick<Plan, "untouched">> & {
+      disks: readonly Pick<PlannedDisk, "present" | "place" | "isFixed">[];
+    };
   record: DomainRecord;
   vbds: readonly VbdRecord[];
   reserves: readonly Reserve[];
@@ -62,12 +65,22 @@ export async function prepareReplaced(
   const { paths } = deps;
   const { id, name, generation, hypervisor, memoryBytes, config } = record;
   const folder = replacedFolder(paths, id, plan.stamp);
-  if (!vbds.some(({ path }) => isPresent(path))) return [];
+  const leftOut =
+    plan.untouched?.map(({ name, format, sizeBytes }) => ({
+      name,
+      format,
+      sizeBytes,
+      index: vbds.findIndex((vbd) => vbd.name === name),
+    })) ?? [];
+  const replaced = vbds.filter(
+    ({ name, path }) => isPresent(path) && leftOut.every((disk) => disk.name !== name),
+  );
+  if (replaced.length === 0) return [];
   await mkdir(folder, { recursive: true, mode: 0o700 });
   const renames: Rename[] = [];
   const images: BackupList["vbds"] = [];
   const files: Record<string, FileSums> = {};
-  for (const vbd of withFormats(record, vbds).filter(({ path }) => isPresent(path))) {
+  for (const vbd of withFormats(record, replaced)) {
     const file = `${vbd.name}.${vbd.isQcow2 ? "qcow2" : "raw"}`;
     const image = join(folder, file);
     const disk = plan.disks.find(({ present }) => present?.name === vbd.name);
@@ -98,6 +111,7 @@ export async function prepareReplaced(
     memoryBytes,
     config,
     vbds: images,
+    ...(leftOut.length > 0 && { leftOut: leftOut.toSorted((a, b) => a.index - b.index) }),
     sums,
   });
   for (const path of [folder, dirname(folder), topOf(paths)]) syncDirectoryOf(path);

@@ -61,6 +61,8 @@ export type Plan = RestorePlan & {
   /** True if the VM keeps the settings that it has when it is off. */
   keepsSettings: boolean;
   disks: readonly PlannedDisk[];
+  /** The present disks that stay as they are, because the backup has left them out. `index`: the place among all disks. */
+  untouched: readonly (SavedDisk & { index: number; path: string })[];
   /** Makes the names of this restore's files unique, and tells when it began. */
   stamp: string;
 };
@@ -84,7 +86,9 @@ export async function planRestore(deps: PlanDeps, { state, target, isPoint }: Wi
       ? await planOver(deps, { state, stamp, isPoint, id: target.domain })
       : await planNew(deps, { state, stamp, isPoint, ...target });
   await deps.domains.hypervisorFor(plan.record).manager?.resting.refuseUndefinable(plan.record.config);
-  const images = plan.disks.filter(({ format }) => format === "qcow2").map(({ name }) => name);
+  const images = [...plan.disks, ...plan.untouched]
+    .filter(({ format }) => format === "qcow2")
+    .map(({ name }) => name);
   if (images.toSorted().join() !== qcow2Names(plan.record).toSorted().join())
     refuse(
       plan.record.name,
@@ -108,6 +112,10 @@ export async function planRestore(deps: PlanDeps, { state, target, isPoint }: Wi
     disks,
     notes: [
       ...plan.notes,
+      ...plan.untouched.map(({ name }) => `the backup has left ${name} out, so that disk stays as it is now`),
+      ...disks.flatMap(({ name, isLeftOut }) =>
+        isLeftOut ? `the backup has left ${name} out, so that disk will be empty` : [],
+      ),
       ...(lack === undefined ? [] : [lack]),
       ...(await lackedLayers(deps, plan.record, state)),
     ],
@@ -200,7 +208,17 @@ async function planNew(
   }
   if (original !== undefined) refuseOtherDisks(original, state);
   const disks = state.vbds.map((vbd, index) => newDisk(deps, { record, stamp }, { ...vbd, index }));
-  return { record, before: undefined, keepsSettings: false, disks, stamp, config, losses: [], notes };
+  return {
+    record,
+    before: undefined,
+    keepsSettings: false,
+    disks,
+    untouched: [],
+    stamp,
+    config,
+    losses: [],
+    notes,
+  };
 }
 
 async function planOver(
@@ -256,7 +274,23 @@ async function planOver(
   const notes: string[] = [];
   const unmounted = new Map<VbdRecord, string | undefined>();
   for (const vbd of vbds) unmounted.set(vbd, await whyUnmounted(deps, before, vbd));
-  const disks = state.vbds.map((saved, index) => {
+  const untouched = state.vbds.flatMap((saved, index) => {
+    const present = saved.isLeftOut && vbds.find(({ name, path }) => name === saved.name && existsSync(path));
+    if (!present) return [];
+    if (
+      formatOf(present) !== saved.format ||
+      baseNameOf(before, saved.name) !== baseNameOf(record, saved.name)
+    )
+      refuse(
+        name,
+        `the backup has left its disk ${saved.name} out, which had another format or base image then`,
+        asNew,
+      );
+    return { ...saved, index: keepsSettings ? vbds.indexOf(present) : index, path: present.path };
+  });
+  const isUntouched = ({ name }: { name: string }): boolean => untouched.some((disk) => disk.name === name);
+  const disks = state.vbds.flatMap((saved, index) => {
+    if (isUntouched(saved)) return [];
     const present = vbds.find((vbd) => vbd.name === saved.name && formatOf(vbd) === saved.format);
     if (present !== undefined)
       return presentDisk(
@@ -273,7 +307,7 @@ async function planOver(
     return newDisk(deps, { record, stamp }, { ...saved, index });
   });
   if (keepsSettings) disks.sort((one, other) => vbds.indexOf(one.present!) - vbds.indexOf(other.present!));
-  const removed = vbds.filter((vbd) => disks.every(({ present }) => present !== vbd));
+  const removed = vbds.filter((vbd) => !isUntouched(vbd) && disks.every(({ present }) => present !== vbd));
   for (const vbd of removed.filter((each) => disks.every((disk) => disk.name !== each.name)))
     losses.push(`its disk ${vbd.name} is removed, because the backup does not have it`);
 
@@ -283,7 +317,17 @@ async function planOver(
   for (const { path, present } of disks)
     if (present === undefined && existsSync(path) && removed.every((vbd) => vbd.path !== path))
       refuse(name, `${path} already exists`, "move that file away");
-  return { record, before: { record: before, vbds }, keepsSettings, disks, stamp, config, losses, notes };
+  return {
+    record,
+    before: { record: before, vbds },
+    keepsSettings,
+    disks,
+    untouched,
+    stamp,
+    config,
+    losses,
+    notes,
+  };
 }
 
 /**

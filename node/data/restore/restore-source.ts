@@ -51,6 +51,7 @@ export const DescribedState: z.ZodType<RestoredState> = z.object({
         format: z.enum(["raw", "qcow2"]),
         sizeBytes: z.int().min(BLOCK_SIZE_BYTES).max(VBD_SIZE_BYTES_MAX),
         isPadded: z.boolean(),
+        isLeftOut: z.literal(true).exactOptional(),
       }),
     )
     .max(VBDS_MAX),

@@ -84,12 +84,19 @@ export async function commitOver(deps: SwitchDeps, { plan, reserves, note }: Swi
     await logWrites(deps, before, vbd, old && (await changedBlocks(old, disk, replaced)));
     vbds.push(vbd);
   }
+  const formerNames = plan.disks.map((disk) => disk.present?.name);
+  for (const { name, index } of plan.untouched.toSorted((a, b) => a.index - b.index)) {
+    const vbd = present.find((each) => each.name === name)!;
+    // The restore renews the disk's fingerprint, which would hide another program's write.
+    if ((await changeOf(vbd)) !== undefined) await logWrites(deps, before, vbd);
+    vbds.splice(index, 0, vbd);
+    formerNames.splice(index, 0, name);
+  }
   const { memoryBytes, config: settings } = plan.keepsSettings ? before : plan.record;
   const config = traitsOf(before.hypervisor).withNewGenerationId(settings);
   const shapes = vbds.map(({ name, sizeBytes }) => ({ name, sizeBytes }));
   const after: DomainRecord = { ...before, memoryBytes, config, vbds: shapes, state: "stopped" };
   const removed = present.filter((old) => vbds.every(({ name }) => name !== old.name));
-  const formerNames = plan.disks.map((disk) => disk.present?.name);
   const log = { domain: before.id, entries: await rearrangedLog(metadata, { before, after, formerNames }) };
   const sums = await domains.vbds.sums.carried(before.id, new Map(vbds.map((vbd) => [vbd.name, vbd])));
 
