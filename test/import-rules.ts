@@ -73,6 +73,9 @@ export const CLI_MAY_IMPORT = [
   "node/errors/errors.ts",
   "node/errors/told-errors.ts",
   "node/system/durations.ts",
+  "node/system/local-time.ts",
+  "node/system/retention.ts",
+  "protocol/backup-schedule.ts",
   "node/system/accounts.ts",
   "node/system/escaped-json.ts",
   "node/system/nearest-name.ts",
@@ -123,6 +126,7 @@ export const CLI_MAY_IMPORT = [
   "node/contract/backup-steps.ts",
   // For `restore --from`, which reads such a folder.
   "node/archive/backup/folder-source.ts",
+  "node/archive/backup/folder-server.ts",
   // For `check --from`.
   "node/archive/backup/folder-report.ts",
   "node/system/closing.ts",
@@ -362,7 +366,7 @@ const MAY_IMPORT_LATER: readonly RegExp[] = [
   // They load the command, or the daemon.
   /^node\/(?:bin|cli\/(?:main|commands|up)|api\/http\/http-interface)\.ts$/,
   // Long commands, before they begin their work.
-  /^node\/cli\/(?:backup|restore|check-folder|nbd-serve)\.ts$/,
+  /^node\/cli\/(?:backup|served-disks|restore|check-folder|nbd-serve)\.ts$/,
   // Short commands.
   /^node\/cli\/(?:doctor|down|history|init|join|operator-key|register|repair|setup)(?:\.ts$|\/)/,
   // It is not installed.

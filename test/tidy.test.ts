@@ -413,7 +413,7 @@ describe("other programs", () => {
   /** These start a process that stays, or one that needs streams, descriptors or the user's terminal. */
   const MAY_SPAWN = [
     "node/control/maintain/host-machine.ts",
-    "node/cli/backup.ts",
+    "node/cli/served-disks.ts",
     "node/cli/console.ts",
     "node/cli/logs.ts",
     "node/cli/ui.ts",

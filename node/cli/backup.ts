@@ -1,10 +1,10 @@
 /** `sojourn backup`: lets a backup program read one snapshot of all of a VM's disks, or writes them to a folder. */
 
 import { type Command, InvalidArgumentError, Option } from "commander";
-import { KEEP_RULE, keepText, parseKeep } from "../../protocol/retention.ts";
 import type { Backup, FolderBackup } from "../contract/api.ts";
 import { reading, recorded, type Wish, type Work, wholeWarnings } from "../contract/backup-steps.ts";
 import type { ControlClient } from "../contract/client.ts";
+import { KEEP_RULE, keepText, parseKeep } from "../system/retention.ts";
 import { formatSize } from "../system/sizes.ts";
 import { backupInterval, type ScheduleOptions, scheduleBackups, timeOfDay } from "./backup-schedule.ts";
 import { addApiCommand, printResult, withClient } from "./command.ts";

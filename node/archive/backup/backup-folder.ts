@@ -21,7 +21,6 @@ import { toType } from "../../../protocol/command-text.ts";
 import { messageOf } from "../../../protocol/errors.ts";
 import { baseNameOf } from "../../../protocol/layers.ts";
 import { isSameLineage } from "../../../protocol/lineage.ts";
-import { keepText, parseKeep } from "../../../protocol/retention.ts";
 import { errnoOf, isDiskFull, spaceLimitOf } from "../../../storage/errors.ts";
 import { syncDirectoryOf } from "../../../storage/files/byte-file.ts";
 import { SpaceMeter, spaceAt } from "../../../storage/files/free-space.ts";
@@ -46,6 +45,7 @@ import { damageTexts, isSound, rangesText } from "../../data/backup/folder-check
 import { imagesIn, lostFileOf, sumFilesOf, temporaryFilesOf } from "../../data/backup/folder-files.ts";
 import type { TakeSpace } from "../../data/backup/image-blocks.ts";
 import { NodeError } from "../../errors/errors.ts";
+import { keepText, parseKeep } from "../../system/retention.ts";
 import { formatSize } from "../../system/sizes.ts";
 import { keepAside, mayBeLost } from "./folder-aside.ts";
 import { FolderImage } from "./folder-image.ts";

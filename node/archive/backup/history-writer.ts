@@ -9,7 +9,6 @@ import { constants, lstatSync, readdirSync } from "node:fs";
 import { rename, rm } from "node:fs/promises";
 import { join } from "node:path";
 import { BlockBitmap } from "../../../protocol/block-bitmap.ts";
-import { keptBy, parseKeep } from "../../../protocol/retention.ts";
 import { BLOCK_SIZE_BYTES, blockCountOf, byteRangeOf } from "../../../protocol/units.ts";
 import { blocksTouched } from "../../../storage/blocks/block-store.ts";
 import { runsIn } from "../../../storage/blocks/replaced-blocks.ts";
@@ -36,6 +35,7 @@ import { imagesIn, openSums, sumFilesOf, temporaryFilesOf } from "../../data/bac
 import { readImage, type TakeSpace } from "../../data/backup/image-blocks.ts";
 import { type CloseLater, closing } from "../../system/closing.ts";
 import { localMsOf, localText } from "../../system/local-time.ts";
+import { keptBy, parseKeep } from "../../system/retention.ts";
 import { isWhole, PLAIN_FILE, readLog, UNDO_FILE, undoFileOf } from "./older-states.ts";
 
 /** A backup that is read, and has not touched the images yet. `patched`: the images that have a changes file. */

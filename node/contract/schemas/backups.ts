@@ -1,7 +1,7 @@
 /** Schemas of restores, and of what is known of past backups. */
 
 import { z } from "zod";
-import { KEEP_RULE, KEPT_STATES_MAX, parseKeep } from "../../../protocol/retention.ts";
+import { KEEP_RULE, KEPT_STATES_MAX, parseKeep } from "../../system/retention.ts";
 import { Backup } from "./trials.ts";
 import { Bytes, Seconds, Time } from "./values.ts";
 

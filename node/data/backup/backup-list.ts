@@ -8,12 +8,12 @@ import { existsSync, statSync } from "node:fs";
 import { rm, stat } from "node:fs/promises";
 import { join } from "node:path";
 import { z } from "zod";
-import { parseKeep } from "../../../protocol/retention.ts";
 import { BLOCK_SIZE_BYTES } from "../../../protocol/units.ts";
 import { errnoOf } from "../../../storage/errors.ts";
 import { SumSeal } from "../../../storage/sums/sum-seal.ts";
 import { readSmallFile } from "../../system/handed-text.ts";
 import { replaceFile } from "../../system/replace-file.ts";
+import { parseKeep } from "../../system/retention.ts";
 import { formatSize } from "../../system/sizes.ts";
 
 export const LIST = "backup.json";

@@ -1,5 +1,5 @@
 import { expect, test } from "vitest";
-import { keptBy, parseKeep } from "../../protocol/retention.ts";
+import { keptBy, parseKeep } from "../../../node/system/retention.ts";
 
 const HOUR_MS = 3_600_000;
 
