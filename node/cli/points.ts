@@ -3,6 +3,7 @@
 import type { Command } from "commander";
 import { toType } from "../../protocol/command-text.ts";
 import type { BackupListing, Protection } from "../contract/api.ts";
+import { nodeErrorOf } from "../errors/told-errors.ts";
 import { bandwidthText } from "../system/bandwidth-text.ts";
 import { localText } from "../system/local-time.ts";
 import { formatSize } from "../system/sizes.ts";
@@ -85,7 +86,12 @@ export function addPoints(program: Command): void {
       withClient(options, async (client) => {
         // The replicas matter most when much has failed, so they are listed even if the backups cannot be.
         const asked = options.json ? [] : client.call("backups", { domain }).catch(() => []);
-        const [rows, backups] = await Promise.all([client.call("points", { domain }), asked]);
+        const rows = await client.call("points", { domain }).catch(async (error: unknown) => {
+          // Another host refuses if it finds no replica. The backups are an answer all the same.
+          if (nodeErrorOf(error).code !== "DOMAIN_ELSEWHERE" || (await asked).length === 0) throw error;
+          return [];
+        });
+        const backups = await asked;
         printResult(options, rows, () => formatPoints(domain, rows) + formatBackups(backups));
       }),
     );
