@@ -247,7 +247,8 @@ test("a disk that is left out stays as it is through a restore and its undo; a n
   const [folder, saved] = [inFolder("of-partly"), sha256(root)];
   await sojournJson(alpha, "backup", "partly", "--to", folder, "--without", "swap");
   expect(existsSync(join(folder, "swap.raw"))).toBe(false);
-  await refusal(alpha, ["backup", "partly", "--to", folder, "--without", "swap,root"], "USAGE");
+  const { stderr } = await sojourn(alpha, "backup", "partly", "--to", folder, "--without", "swap,root");
+  expect(stderr).toContain("that would leave out all disks");
   await alpha.call("migrate", { domain: "partly", to: "beta" });
   await beta.call("migrate", { domain: "partly", to: "alpha" });
   const [later, { ino }] = [[write(swap, 0), write(root, 0)], statSync(swap)];
