@@ -260,7 +260,9 @@ test("a disk that is left out stays as it is through a restore and its undo; a n
   expect([sha256(swap), sha256(root)]).toEqual(later);
   await alpha.call("migrate", { domain: "partly", to: "beta" });
   const filesOn = async (host: ClusterHost, domain: string) =>
-    (await host.call("show", { domain })).vbdFiles!.map(({ path }) => path);
+    (await host.call("show", { domain }))
+      .vbdFiles!.toSorted((a, b) => b.name.localeCompare(a.name))
+      .map(({ path }) => path);
   expect((await filesOn(beta, "partly")).map(sha256)).toEqual(later);
 
   await restore(alpha, "partly", "--from", folder, "--as", "partly-old");
