@@ -30,6 +30,7 @@ import type { Log } from "../system/log.ts";
 import type { EventLog } from "./events/event-log.ts";
 import type { Visitors } from "./http/visitors.ts";
 import type { MigrationBook } from "./migrations/migration-book.ts";
+import type { Notifier } from "./notify/notifier.ts";
 import type { SingleCopyDomains } from "./status/single-copy-domains.ts";
 
 export type ApiDeps = {
@@ -82,6 +83,8 @@ export type ApiDeps = {
   reader: Pick<FarReader, "read">;
   migrations: MigrationBook;
   eventLog: EventLog;
+  /** The notifier reads `status`, so it is built after the handlers. */
+  notifier(): Pick<Notifier, "report" | "test">;
   visitors: Visitors;
   singleCopy: SingleCopyDomains;
   /** The address of this host's HTTP interface; undefined if it has none. */

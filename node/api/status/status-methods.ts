@@ -93,7 +93,7 @@ export function statusHandlers(
     weakWays: clusterWeakWays(deps),
   };
   return {
-    ...notifyHandlers(deps as never),
+    ...notifyHandlers(deps),
     status: () => status(deps, sources),
     health: async ({ only }) => {
       const [here, copies] = await Promise.all([healthHere(deps, notices), checks.list()]);

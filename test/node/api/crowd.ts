@@ -103,6 +103,7 @@ export async function crowdHandlers(all: GossipHosts, { hosts, domainsEach }: Cr
     narrowPaths: () => [],
     reach: { wayTo: () => undefined, usedRelays: () => [], usage: {} },
     isHidden: () => false,
+    space: { freeBytes: async () => 1e12, folders: async () => [] },
     runWhileUp: () => undefined,
     versions: { survey: async () => [] },
     recovery: { isExcluded: () => false },
