@@ -20,7 +20,6 @@ import { FirmwareStates } from "../hypervisors/libvirt/firmware-state.ts";
 import { Libvirt } from "../hypervisors/libvirt/libvirt.ts";
 import { LibvirtHypervisor } from "../hypervisors/libvirt/libvirt-hypervisor.ts";
 import { LibvirtSockets, type ServeExports } from "../hypervisors/libvirt/sockets.ts";
-import { ctimesBeforeStart } from "../hypervisors/libvirt/start-notes.ts";
 import { StatusFile } from "../hypervisors/libvirt/status-file.ts";
 import { processBehind } from "../hypervisors/qemu/adoption.ts";
 import { parseQemuConfig, theirNodes } from "../hypervisors/qemu/config.ts";
@@ -40,7 +39,7 @@ import { guardedHolding } from "./attachment/qmp/guarded-holding.ts";
 import { libvirtHolding } from "./attachment/qmp/libvirt-holder.ts";
 import { QmpAttachment } from "./attachment/qmp/qmp-attachment.ts";
 import type { HostVbdsDeps } from "./domains/disks/host-vbds.ts";
-import { areUnwrittenAtStart, wereChangedBeforeStart } from "./domains/disks/vbd-identity.ts";
+import { areUnwrittenAtStart } from "./domains/disks/vbd-identity.ts";
 
 type Attach = HostVbdsDeps["attach"];
 
@@ -187,11 +186,7 @@ function libvirtEntry(deps: HypervisorsDeps): HypervisorEntry {
         ...windowOptions(domain.id, deps),
         socketFolder: paths.runDir,
         qmpPath: uuid,
-        areUnwritten: async () => {
-          const ctimes = await ctimesBeforeStart(host.socketFolder, uuid);
-          if (wereChangedBeforeStart(vbds, ctimes)) await options.onForeignWrite?.();
-          return areUnwrittenAtStart(vbds, ctimes);
-        },
+        areUnwritten: async () => areUnwrittenAtStart(vbds, await hypervisor.timesBeforeStart(domain.config)),
         connections: { acquire: (path) => acquireHere(qmp, path, { arriving, guest: options.guest }) },
         holding: guardedHolding(
           options.guest,

@@ -357,6 +357,8 @@ export interface Manager {
   uuidOf(config: string): string;
   /** Returns the process of the VM's guest; undefined if it has none that can be seen. */
   processOf(config: string): { pid: number; startTime: string } | undefined;
+  /** Returns the times that the VM's files had just before its last start. */
+  timesBeforeStart(config: string): Promise<TimesBeforeStart>;
   /**
    * Calls `changed` when a guest has started or ended, until the signal is aborted. Without a `uuid`, that may have
    * happened to any guest.
@@ -398,6 +400,9 @@ export interface Manager {
   /** Tells the manager that these files were deleted. Never rejects. */
   filesChanged(files: readonly { path: string }[]): Promise<void>;
 }
+
+/** The times of a guest's files, by inode. */
+export type TimesBeforeStart = ReadonlyMap<string, { ctimeNs: bigint }>;
 
 /** A test guest that writes to all its disks and checks its own data. */
 export interface SelfCheck {

@@ -106,8 +106,6 @@ export type NbdAttachmentOptions = {
   tellsOfFullDisk?: boolean;
   /** Called when the file system with the disk's file has become full, and again when it has space. */
   onFullDisk?(vbd: NbdVbd, isFull: boolean): void;
-  /** Awaited if the attachment finds that another program has changed the files before it started the guest. */
-  onForeignWrite?(): Promise<void>;
   /** Only set in post-copy, that is, while the VM runs here and the source still has to send some of its blocks. */
   incoming?: {
     migration: string;

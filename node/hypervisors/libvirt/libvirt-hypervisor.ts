@@ -28,6 +28,7 @@ import {
   type Manager,
   type OutgoingMemory,
   type StreamOptions,
+  type TimesBeforeStart,
 } from "../hypervisor.ts";
 import { announce } from "../qemu/announcement.ts";
 import { refuseBlockedNow } from "../qemu/blockers.ts";
@@ -73,6 +74,7 @@ import { consoleLogOf } from "./port-logs.ts";
 import { LibvirtRestingDomains } from "./resting-domains.ts";
 import { settingsUnlessSelinux } from "./selinux-policy.ts";
 import type { LibvirtSockets } from "./sockets.ts";
+import { timesBeforeStart } from "./start-notes.ts";
 import { checkHere, refuseUnguarded, surveyed } from "./survey.ts";
 import { isTrialGuest } from "./trial-xml.ts";
 import { parseXml, textAt } from "./xml.ts";
@@ -528,6 +530,10 @@ export class LibvirtHypervisor implements Hypervisor, Adoption, Compatibility, M
       await elsewhere.isHere(uuid);
     }
     await this.#folder(id).remove();
+  }
+
+  timesBeforeStart(config: string): Promise<TimesBeforeStart> {
+    return timesBeforeStart(this.#deps.host.socketFolder, this.uuidOf(config));
   }
 
   filesChanged(files: readonly { path: string }[]): Promise<void> {

@@ -8,6 +8,7 @@
 
 import { readFile } from "node:fs/promises";
 import { join } from "node:path";
+import type { TimesBeforeStart } from "../hypervisor.ts";
 
 const FOLDER = "sojourn-starts";
 
@@ -23,11 +24,13 @@ export function startsFolder(socketFolder: string): string {
   return join(socketFolder, FOLDER);
 }
 
-/** Returns the ctimes in nanoseconds, by inode, that the VM's files had before its last start. */
-export async function ctimesBeforeStart(socketFolder: string, uuid: string): Promise<Map<string, string>> {
+export async function timesBeforeStart(socketFolder: string, uuid: string): Promise<TimesBeforeStart> {
   // Without a note, a file with another ctime counts as written.
   const text = await readFile(join(startsFolder(socketFolder), uuid), "utf8").catch(() => "");
-  return new Map(
-    [...text.matchAll(/^(\d+) (\d+)\.(\d{9})$/gm)].map(([, inode, s, ns]) => [inode!, `${s}${ns}`]),
-  );
+  const lines = [...text.matchAll(/^(\d+) (\d+\.\d{9})$/gm)];
+  return new Map(lines.map(([, inode, ctime]) => [inode!, { ctimeNs: nanosecondsOf(ctime!) }]));
+}
+
+function nanosecondsOf(seconds: string): bigint {
+  return BigInt(seconds.replace(".", ""));
 }

@@ -55,7 +55,7 @@ import {
 } from "./guest-files.ts";
 import { HostSums } from "./host-sums.ts";
 import { shortenClosed, withFormats } from "./qcow2-vbds.ts";
-import { changeOf, identifiedAsHeld, wasWritten } from "./vbd-identity.ts";
+import { changeOf, identifiedAsHeld, wasWritten, wasWrittenBeforeStart } from "./vbd-identity.ts";
 
 export type HostVbdsDeps = DataDeps<"self" | "hostName" | "metadata" | "paths" | "clock" | "log"> & {
   hypervisors: ReadonlyMap<string, Hypervisor>;
@@ -69,7 +69,7 @@ type LateContexts = { contexts?: NonNullable<NbdAttachmentOptions["contexts"]> }
 export class HostVbds {
   /** Called when disks of a VM on this host were renamed, with each new name by the former one. Never rejects. */
   onRename: (domain: string, names: ReadonlyMap<string, string>) => Promise<void> = async () => undefined;
-  /** Awaited before the disks of a VM that is off are opened, if another program has written to them. */
+  /** Awaited before a VM's disks are opened, if another program has written to them while the VM was off. */
   onForeignWrite: (record: DomainRecord) => Promise<void> = async () => undefined;
   readonly #deps: HostVbdsDeps;
   readonly #attachments = new Map<string, Attachment>();
@@ -239,7 +239,10 @@ export class HostVbds {
     );
     if (doubts.every((doubt) => doubt === undefined)) return doubts;
     const { state } = await hypervisor.status(record.id);
-    if (!isOff(state)) return [];
+    if (!isOff(state)) {
+      await this.#examineStarted(record, hypervisor);
+      return [];
+    }
     await this.examineEnded(record);
     this.#deps.log.warn("a VM's disks may have been changed while they were closed", {
       domain: record.id,
@@ -251,6 +254,17 @@ export class HostVbds {
     );
     if (others.includes(true)) await this.onForeignWrite(record);
     return doubts;
+  }
+
+  /** Reports another program's write before the manager has started the guest. Call this before opening the disks. */
+  async #examineStarted(record: DomainRecord, { manager }: Hypervisor): Promise<void> {
+    if (manager === undefined) return;
+    const times = await manager.timesBeforeStart(record.config);
+    // Ignore the error: a file that is missing or unreadable is examined again when the guest has ended.
+    const written = (await this.vbdsOf(record)).map((vbd) =>
+      wasWrittenBeforeStart(vbd, times).catch(() => false),
+    );
+    if ((await Promise.all(written)).includes(true)) await this.onForeignWrite(record);
   }
 
   /** A crash leaves no identity. The gate's note then still shows another file. */
@@ -356,7 +370,6 @@ export class HostVbds {
       clock: this.#deps.clock,
       ...options,
       since,
-      onForeignWrite: () => this.onForeignWrite(record),
       contexts: (vbd, written) => late.contexts?.(vbd, written) ?? [],
       onFullDisk: ({ name, path }, isFull) => {
         const about = { domain: record.id, vbd: name, path };

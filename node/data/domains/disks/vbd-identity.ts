@@ -16,6 +16,7 @@ import {
 import { type HeldFile, type NamedFile, usedPath } from "../../../../storage/files/held-file.ts";
 import { unlessMissing } from "../../../../storage/files/missing.ts";
 import type { VbdRecord } from "../../../../storage/metadata/records.ts";
+import type { TimesBeforeStart } from "../../../hypervisors/hypervisor.ts";
 
 /**
  * Returns the record with the file's identity. Call it when no process has the disk open. If the file cannot be read,
@@ -87,36 +88,32 @@ export async function wasWritten({ path, identity }: VbdRecord): Promise<boolean
   return compareIdentity(before, after) !== undefined && !isUncountedAndAlike(before, after);
 }
 
-/**
- * True if the files are as they were closed, apart from what libvirt does at a guest's start. `ctimes`: by inode, the ctimes
- * from just before that start.
- */
+/** True if the files are as they were closed, apart from what libvirt does at a guest's start. */
 export async function areUnwrittenAtStart(
   vbds: readonly (NamedFile & { identity?: VbdRecord["identity"] })[],
-  ctimes: ReadonlyMap<string, string>,
+  times: TimesBeforeStart,
 ): Promise<boolean> {
   for (const vbd of vbds) {
     const before = vbd.identity as unknown as FileIdentity | undefined;
     if (before === undefined) return false;
     const now = await fingerprint(usedPath(vbd), { seed: before.seed });
-    const ctimeNs = ctimes.get(now.inode) === before.ctimeNs ? before.ctimeNs : now.ctimeNs;
+    const ctimeNs = String(times.get(now.inode)?.ctimeNs) === before.ctimeNs ? before.ctimeNs : now.ctimeNs;
     if (compareIdentity(before, { ...now, ctimeNs }) !== undefined) return false;
   }
   return true;
 }
 
-/** True if `ctimes` shows that a file was changed or replaced between its close and the guest's start. */
-export function wereChangedBeforeStart(
-  vbds: readonly { identity?: VbdRecord["identity"] }[],
-  ctimes: ReadonlyMap<string, string>,
-): boolean {
-  return vbds.some(({ identity }) => {
-    const { inode = "", ctimeNs } = (identity ?? {}) as Partial<FileIdentity>;
-    if (ctimes.size === 0 || ctimeNs === undefined) return false;
-    const noted = ctimes.get(inode);
-    // An earlier time means that the guest was started while this host was still closing the file.
-    return noted === undefined || BigInt(noted) > BigInt(ctimeNs);
-  });
+/** True if the running guest's file was written or replaced between its close and the guest's start. */
+export async function wasWrittenBeforeStart(vbd: VbdRecord, times: TimesBeforeStart): Promise<boolean> {
+  const before = vbd.identity as unknown as FileIdentity | undefined;
+  if (before?.ctimeNs === undefined) return false;
+  const now = await stat(vbd.path, { bigint: true });
+  if (String(now.ino) !== before.inode) return !times.has(before.inode);
+  const noted = times.get(before.inode);
+  // The guest has got this file after its start, as at an external snapshot.
+  if (noted === undefined) return false;
+  // An earlier time means that the identity was taken after the start.
+  return noted.ctimeNs > BigInt(before.ctimeNs);
 }
 
 /** True if the file was certainly not written since it was closed. Ignores its contents, which may be damaged. */

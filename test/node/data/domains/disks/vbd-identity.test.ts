@@ -1,12 +1,14 @@
-import { mkdtempSync, rmSync, writeFileSync } from "node:fs";
+import { execFileSync } from "node:child_process";
+import { mkdtempSync, renameSync, rmSync, statSync, utimesSync, writeFileSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
-import { expect, it, onTestFinished } from "vitest";
+import { describe, expect, it, onTestFinished } from "vitest";
 import {
   changeOf,
   identified,
-  wereChangedBeforeStart,
+  wasWrittenBeforeStart,
 } from "../../../../../node/data/domains/disks/vbd-identity.ts";
+import { NOTING_LINES, timesBeforeStart } from "../../../../../node/hypervisors/libvirt/start-notes.ts";
 import type { VbdRecord } from "../../../../../storage/metadata/records.ts";
 
 it("a device is doubted after a reboot, but nobody is blamed unless its blocks differ", async () => {
@@ -21,13 +23,58 @@ it("a device is doubted after a reboot, but nobody is blamed unless its blocks d
   expect(await changeOf(vbd)).toMatch(/^it was modified by someone else/);
 });
 
-it.each([
-  [{ 7: "100" }, false],
-  [{ 7: "200" }, true],
-  [{ 7: "50" }, false],
-  [{ 8: "100" }, true],
-  [{}, false],
-])("if libvirt's hook has noted %j, a file was changed before the start: %s", (ctimes, isChanged) => {
-  const vbds = [{ identity: { inode: "7", ctimeNs: "100" } }, { identity: { inode: "0" } }, {}];
-  expect(wereChangedBeforeStart(vbds, new Map(Object.entries(ctimes)))).toBe(isChanged);
+describe("a file counts as written before libvirt's start", () => {
+  const write = (path: string) => writeFileSync(path, Buffer.alloc(8192, 2));
+  const replace = (path: string) => {
+    write(`${path}.new`);
+    renameSync(`${path}.new`, path);
+  };
+  const nothing = () => undefined;
+
+  /** A closed disk. `start` runs the hook's lines for these files, as libvirt does. */
+  async function closedDisk() {
+    const folder = mkdtempSync(join(tmpdir(), "sojourn-identity-"));
+    onTestFinished(() => rmSync(folder, { recursive: true }));
+    const path = join(folder, "disk");
+    writeFileSync(path, Buffer.alloc(8192, 1));
+    utimesSync(path, 1, 1);
+    const identify = () => identified({ domain: "web", name: "vda", path, sizeBytes: 8192 } as VbdRecord);
+    const vbd = await identify();
+    // The kernel's clock for file times is coarse.
+    do writeFileSync(`${path}.base`, "base");
+    while (statSync(`${path}.base`, { bigint: true }).ctimeNs <= statSync(path, { bigint: true }).ctimeNs);
+    const start = (file = path) => {
+      const env = { ...process.env, uuid: "web", xml: `<source file='${file}'/>` };
+      execFileSync("sh", ["-c", NOTING_LINES.replaceAll("/run/libvirt", folder), "hook", "web", "prepare"], {
+        env,
+      });
+      return timesBeforeStart(folder, "web");
+    };
+    return { path, vbd, identify, start };
+  }
+
+  it.each([
+    { what: "was overwritten", before: write, after: nothing, isWritten: true },
+    { what: "was overwritten, and the guest has written", before: write, after: write, isWritten: true },
+    { what: "was replaced", before: replace, after: nothing, isWritten: true },
+    { what: "was written by the guest", before: nothing, after: write, isWritten: false },
+  ])("if it $what: $isWritten", async ({ before, after, isWritten }) => {
+    const { path, vbd, start } = await closedDisk();
+    before(path);
+    const times = await start();
+    after(path);
+    expect(await wasWrittenBeforeStart(vbd, times)).toBe(isWritten);
+  });
+
+  it.each([
+    ["an external snapshot", ".base"],
+    ["a commit", ""],
+  ])("unless the running guest has got it by %s", async (_what, suffix) => {
+    const { path, identify, start } = await closedDisk();
+    const times = await start(`${path}${suffix}`);
+    utimesSync(path, 2, 2);
+    const vbd = await identify();
+    write(path);
+    expect(await wasWrittenBeforeStart(vbd, times)).toBe(false);
+  });
 });
