@@ -80,6 +80,12 @@ export const LABS = {
     needs: [ROOT, DEBIAN],
     minutes: 2,
   },
+  backups: {
+    shows: "a schedule keeps the promised states for 60 nights, through moves, a failover and faults",
+    file: "labs/backups/nights.ts",
+    needs: [ROOT],
+    minutes: 3,
+  },
   points: {
     shows: "200 recovery points are crash-consistent, and the last one boots after any fault",
     file: "labs/points/run.ts",

@@ -85,6 +85,7 @@ const OTHER_LABS: Draw[] = [
   // The slack allows for other work on the machine.
   () => labStep("cluster", "--hosts 5 --slack 3 --rest 10 --changes 10", { minutes: 2 }),
   (dice) => labStep("day", `--debian ${dice.pick(DEBIAN_RELEASES)}`, { minutes: 2 }),
+  (_, seed) => labStep("backups", `--seed ${seed}`, { minutes: 3 }),
   () => labStep("journey", "", { minutes: 2 }),
   (_, seed) =>
     labStep(
