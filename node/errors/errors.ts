@@ -448,11 +448,10 @@ const REFUSALS = {
     ({ host, hypervisor }) => `${host} cannot run VMs of hypervisor "${hypervisor}"`,
     () => "set the hypervisor up there, or choose another host",
   ),
-  HYPERVISOR_FAILED: entry<{ reason: string }>(
+  HYPERVISOR_FAILED: entry<{ reason: string; isGuestsFault?: boolean }>(
     1,
     "The hypervisor or the kernel refused an operation, or failed.",
-    // A guest that ignores a shutdown is no failure of its hypervisor.
-    ({ reason }) => (reason.startsWith("the guest did not ") ? reason : `the hypervisor failed: ${reason}`),
+    ({ reason, isGuestsFault }) => (isGuestsFault ? reason : `the hypervisor failed: ${reason}`),
     () => "the daemon's log, and guest.log in the VM's folder below `run/`, say more",
   ),
   DOMAIN_IMMOVABLE: entry<{ reason: string; remedy: string }>(

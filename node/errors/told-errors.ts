@@ -73,6 +73,8 @@ function hypervisorFailure(code: string, detail: Facts): Told | undefined {
       return ["DOMAIN_IMMOVABLE", { reason, remedy: detail.remedy ?? "" }];
     case "HYPERVISOR_NO_SUCH_DOMAIN":
       return ["DOMAIN_STATE", { domain, state: "shutoff", wanted: "running" }];
+    case "HYPERVISOR_SHUTDOWN_IGNORED":
+      return ["HYPERVISOR_FAILED", { reason, isGuestsFault: true }];
     case "HYPERVISOR_BAD_STATE":
       return ["HYPERVISOR_FAILED", { reason: `${operation} is not possible while the VM is ${state}` }];
     default:

@@ -15,6 +15,8 @@ export type HypervisorErrorDetail =
   | { code: "HYPERVISOR_IMMOVABLE"; reason: string; remedy: string }
   /** The received stream is not a complete state of this VM. */
   | { code: "HYPERVISOR_BAD_STREAM"; reason: string }
+  /** The guest was asked to shut down, and still runs. */
+  | { code: "HYPERVISOR_SHUTDOWN_IGNORED"; reason: string }
   /** The VM's process ended or did not start. */
   | { code: "HYPERVISOR_PROCESS_FAILED"; reason: string };
 
@@ -39,6 +41,7 @@ function sentenceOf(detail: HypervisorErrorDetail): string {
       return `${detail.reason}; ${detail.remedy}`;
     case "HYPERVISOR_BAD_STREAM":
       return `the VM's memory cannot be loaded: ${detail.reason}`;
+    case "HYPERVISOR_SHUTDOWN_IGNORED":
     case "HYPERVISOR_PROCESS_FAILED":
       return detail.reason;
   }

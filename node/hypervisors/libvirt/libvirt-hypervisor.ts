@@ -467,7 +467,7 @@ export class LibvirtHypervisor implements Hypervisor, Adoption, Compatibility, M
       if (performance.now() > deadline) {
         answered(status);
         const reason = `the guest did not answer its power button for ${SHUTDOWN_TIMEOUT_MS / 1000} s; \`destroy\` ends it`;
-        throw new HypervisorError({ code: "HYPERVISOR_PROCESS_FAILED", reason });
+        throw new HypervisorError({ code: "HYPERVISOR_SHUTDOWN_IGNORED", reason });
       }
       await pause(STATE_POLL_MS);
     }

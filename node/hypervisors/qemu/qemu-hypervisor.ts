@@ -337,7 +337,8 @@ export class QemuHypervisor implements Hypervisor, Adoption, Compatibility {
         const reason = signal.aborted
           ? `the guest did not answer its power button for ${SHUTDOWN_TIMEOUT_MS / 1000} s; \`destroy\` ends it`
           : "its QEMU was lost before the guest had shut down";
-        throw new HypervisorError({ code: "HYPERVISOR_PROCESS_FAILED", reason }, { cause });
+        const code = signal.aborted ? "HYPERVISOR_SHUTDOWN_IGNORED" : "HYPERVISOR_PROCESS_FAILED";
+        throw new HypervisorError({ code, reason }, { cause });
       }
     }
     await this.#quit(folder, client);

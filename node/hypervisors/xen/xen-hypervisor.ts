@@ -316,7 +316,7 @@ export class XenHypervisor implements Hypervisor, Compatibility {
     while (!isOff((await this.status(id)).state)) {
       if (performance.now() > deadline) {
         const reason = `the guest did not shut down within ${SHUTDOWN_TIMEOUT_MS / 1000} s; \`destroy\` ends it`;
-        throw new HypervisorError({ code: "HYPERVISOR_PROCESS_FAILED", reason });
+        throw new HypervisorError({ code: "HYPERVISOR_SHUTDOWN_IGNORED", reason });
       }
       await pause(SHUTDOWN_POLL_MS);
     }

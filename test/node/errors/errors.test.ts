@@ -371,8 +371,9 @@ test("the remedy for an enlarged vbd never suggests truncating it, because the g
 });
 
 test("a guest that ignores its power button is not called a failure of the hypervisor", () => {
-  const reason = "the guest did not answer its power button for 120 s";
-  expect(new NodeError("HYPERVISOR_FAILED", { reason }).message).toBe(reason);
+  const reason = "the power button had no effect for 120 s";
+  const { code, message } = nodeErrorOf(new HypervisorError({ code: "HYPERVISOR_SHUTDOWN_IGNORED", reason }));
+  expect({ code, message }).toEqual({ code: "HYPERVISOR_FAILED", message: reason });
 });
 
 test("a host that is sent a domain which it counts as its own does not say that it may not run it", () => {
