@@ -1,5 +1,5 @@
 /**
- * Decides when a problem is told to the operator, and by which host (docs/internals/notifications.md). Each host with a notify hook keeps
+ * Decides when a problem is told to the operator, and by which host (protocol/internals/notifications.md). Each host with a notify hook keeps
  * one `Notices`, which compares the problems that the host sees with the last message that any host has sent about each.
  */
 

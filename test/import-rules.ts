@@ -21,7 +21,7 @@ const STRANGERS = ["node/hypervisors/", "node/data/attachment/", "node/transport
 /** Clients of QEMU's monitor and of the kernel's block devices, which attachments use, too. */
 const HOST_INTERFACES = ["node/hypervisors/qmp/", "node/hypervisors/kernel/"];
 
-/** For each folder of `node/`, the folders that it must never import: see docs/internals/architecture.md. */
+/** For each folder of `node/`, the folders that it must never import: see protocol/internals/architecture.md. */
 const ROOMS_NEVER_IMPORTED: Record<string, readonly string[]> = {
   api: ["archive", "data", "cli"],
   archive: ["api", "control", "transport", "cli"],

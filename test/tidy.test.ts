@@ -357,9 +357,9 @@ describe("the pages in protocol/", () => {
   });
 });
 
-describe("docs/internals/architecture.md", () => {
+describe("protocol/internals/architecture.md", () => {
   it("comments cite only rules that exist in architecture.md", () => {
-    const text = readFileSync(join(ROOT, "docs/internals/architecture.md"), "utf8");
+    const text = readFileSync(join(ROOT, "protocol/internals/architecture.md"), "utf8");
     const rules = new Set([...text.matchAll(/^(\d+)\. \*\*/gm)].map((match) => match[1]));
     expect(rules.size).toBe(13);
     const cited = (file: SourceFile): string[] => [

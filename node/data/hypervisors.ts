@@ -1,7 +1,7 @@
 /**
  * The hypervisors of this host. For each kind, an entry names two things: the code that controls the hypervisor (its
  * adapter), and the way in which its VMs reach their disks. Neither of the two uses the other. See
- * docs/internals/adding-a-hypervisor.md.
+ * protocol/internals/adding-a-hypervisor.md.
  */
 
 import type { NodeConfig } from "../config/config.ts";

@@ -1,4 +1,4 @@
-/** The records on a link's TLS connection: `u8 type, u24 size, body`. docs/internals/links.md describes them. */
+/** The records on a link's TLS connection: `u8 type, u24 size, body`. protocol/internals/links.md describes them. */
 
 import type { Claim } from "./orders.ts";
 

@@ -1,6 +1,6 @@
 /**
  * The switch process: `switch FOLDER DATA_FOLDER`. It carries the frames of this host's networks to other hosts
- * (docs/internals/links.md). The control process starts it for the host's first link. It outlives the daemon.
+ * (protocol/internals/links.md). The control process starts it for the host's first link. It outlives the daemon.
  *
  * FOLDER has its sockets. DATA_FOLDER only labels the process in `ps`. After its start it has no privileges, opens no
  * file and loads no code: the daemon passes it each tap and each connection.

@@ -1,6 +1,6 @@
 /**
  * The links of one network on this host. Prevents loops, and enforces which host may use which MAC address
- * (docs/internals/links.md). The kernel's bridge decides where each frame goes.
+ * (protocol/internals/links.md). The kernel's bridge decides where each frame goes.
  */
 
 import { ClaimTable } from "./claim-table.ts";

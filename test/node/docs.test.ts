@@ -12,7 +12,9 @@ const ROOT = join(import.meta.dirname, "..", "..");
 
 const filesIn = (folder: string): string[] =>
   readdirSync(join(ROOT, folder), { recursive: true, encoding: "utf8" }).map((name) => join(folder, name));
-const MANUAL = [...filesIn("docs"), ...filesIn("testnet")].filter((path) => path.endsWith(".md"));
+const MANUAL = ["docs", "testnet", "protocol/formats", "protocol/internals"]
+  .flatMap(filesIn)
+  .filter((path) => path.endsWith(".md"));
 const INDEX = "docs/README.md";
 const PAGES = ["README.md", "CHANGELOG.md", "CONTRIBUTING.md", "test/README.md", ...MANUAL];
 
@@ -58,7 +60,7 @@ test(`prose has at most ${COLUMNS_MAX} columns, and no cell of a table is a para
   const long = "word ".repeat(25);
   expect(overlong(`${long}\n| a | ${long} |\n\`\`\`\n${long}\n\`\`\`\n`)).toHaveLength(2);
   // The titles of tests cannot be shortened here.
-  const written = PAGES.filter((page) => page !== "docs/internals/security-tests.md");
+  const written = PAGES.filter((page) => page !== "protocol/internals/security-tests.md");
   expect(written.flatMap((page) => overlong(read(page)).map((text) => `${page}: ${text}`))).toEqual([]);
 });
 
@@ -83,7 +85,7 @@ test("every promise in security.md has a test that exists, and security-tests.md
   );
   expect(promises.length).toBeGreaterThan(90);
   expect(new Set(promises).size).toBe(promises.length);
-  const tests = sectionsOf("docs/internals/security-tests.md").flatMap(({ title, text }) =>
+  const tests = sectionsOf("protocol/internals/security-tests.md").flatMap(({ title, text }) =>
     (text.match(/^\| (?!promise |---).*$/gm) ?? []).map((row) => {
       const [, number, name, path] = /^\| (\d+) \| ("[^"]+") \| `([^`]+)` \|$/.exec(row) ?? [];
       return {

@@ -1,5 +1,5 @@
 /**
- * Makes and mends this host's links, and gives the switch process its orders and claims (docs/internals/links.md).
+ * Makes and mends this host's links, and gives the switch process its orders and claims (protocol/internals/links.md).
  *
  * Either host may ask for a link. The other one accepts it if its own plan of the network admits the first.
  */

@@ -1,6 +1,6 @@
 /**
  * Reads and writes `backup.json`, which says what the images in a backup folder contain
- * (docs/reference/backup-format.md). A list with checksums has one of its own, and a spare copy.
+ * (protocol/formats/backup-format.md). A list with checksums has one of its own, and a spare copy.
  */
 
 import { hash } from "node:crypto";

@@ -1,4 +1,4 @@
-/** The contents and layout of an export file. docs/reference/export-format.md describes it for other programs. */
+/** The contents and layout of an export file. protocol/formats/export-format.md describes it for other programs. */
 
 import { z } from "zod";
 import { countOf } from "../../../protocol/block-sender.ts";

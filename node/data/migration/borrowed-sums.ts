@@ -1,7 +1,7 @@
 /**
  * Completes the sums of the copy that a migration leaves at its source. The source has none for the blocks that the guest
  * wrote there. The destination has them all, because its sums describe the disks as they arrived. So the source fetches
- * them, and reads nothing of its copy. `docs/reference/checksum-format.md` has the frames.
+ * them, and reads nothing of its copy. `protocol/formats/checksum-format.md` has the frames.
  */
 
 import { z } from "zod";

@@ -24,7 +24,7 @@ test("architecture.md has the table; `vitest -u` writes it", async () => {
     return `| ${[[`\`${kind}\``], ends!, refusals!, waits!].map((cell) => cell.join(", ")).join(" | ")} |\n`;
   });
   const head = "| a new job | ends | is refused by | waits for |\n| --- | --- | --- | --- |\n";
-  const path = `${import.meta.dirname}/../../../../docs/internals/architecture.md`;
+  const path = `${import.meta.dirname}/../../../../protocol/internals/architecture.md`;
   const [before, after] = readFileSync(path, "utf8").split(/\| a new job .*\n(?:\|.*\n)*/);
   await expect(before + head + rows.join("") + after).toMatchFileSnapshot(path);
 });
