@@ -31,7 +31,7 @@ export function hostCalled(
  * GENERATION_PASSED.
  */
 export async function domainHere(
-  { metadata, peers, placements, membership, self }: ApiDeps,
+  { metadata, peers, placements, membership, recovery, self }: ApiDeps,
   query: string,
   generation?: number,
 ): Promise<string> {
@@ -49,7 +49,10 @@ export async function domainHere(
     await refuseOlderState({ self, metadata, nameOf, laterStay }, id);
   }
   const elsewhere = (domain: string, host: string, hostName = peers.nameOf(host)): NodeError => {
-    const isLost = !membership.isMember(host) || membership.statusOf(host) === "dead";
+    const status = membership.statusOf(host);
+    // An excluded host need not wait until it finds the members dead: they take none of its commands.
+    const isLost =
+      !membership.isMember(host) || status === "dead" || (status !== "alive" && recovery.isExcluded());
     return new NodeError("DOMAIN_ELSEWHERE", { domain, host: hostName, ...(isLost && { isLost }) });
   };
   // The VM may have moved on since it left this host.

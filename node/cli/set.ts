@@ -27,7 +27,7 @@ type SetOptions = ApiOptions & {
 export function addSet(program: Command): void {
   addApiCommand(program, "set", {
     summary:
-      "change the name, memory, processors, disks and network cards of a VM that is off; the name also while it runs. Its history stays, and replicas on other hosts still get only what changes",
+      "change the name, memory, processors, disks and network cards of a VM that is off; the name, and with libvirt --cpu-common, also while it runs. Its history stays, and replicas on other hosts still get only what changes",
     example: "sojourn set web --name shop --memory 4GiB --disk data=20GiB",
   })
     .argument("<vm>", "name or id")

@@ -127,7 +127,7 @@ test("a running VM goes back to a backup; the replaced state is kept, and a migr
   const [restored, before] = [sha256(join(folder, "root.raw")), sha256(join(replaced!, "root.raw"))];
   expect([sha256(disk), readdirSync(dirname(disk)).sort()]).toEqual([
     restored,
-    ["root.raw", "root.sums", "root.written"],
+    ["replicas-lack.json", "root.raw", "root.sums", "root.written"],
   ]);
   expect(before).not.toBe(restored);
 

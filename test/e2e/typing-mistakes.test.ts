@@ -59,6 +59,11 @@ const MISTAKES: Readonly<Record<string, readonly [typed: string, right: string][
   "restore vm": [["restore wbe --point 1.1 --yes", "web"]],
   "network --vm": [["network reserve lab --vm wbe", "web"]],
   "restore --on": [["restore web --point 1.1 --on betta --yes", "beta"]],
+  "restore --to": [["restore web --point 1.1 --as copy --to betta --yes", "beta"]],
+  "backup --on": [["backup web --to /backup/web --on betta", "beta"]],
+  "destroy --on": [["destroy web --purge --on betta", "beta"]],
+  "purge --on": [["purge web --on betta", "beta"]],
+  "recover --on": [["recover web --on betta", "beta"]],
   "status --acknowledge": [["status --acknowledge wbe", "web"]],
   "revoke host": [
     ["revoke betta --yes", "beta"],
@@ -211,6 +216,12 @@ test("without a terminal, every command that can ask says what it needs, and cha
   // A real host that could be maintained would reboot this machine if the question were skipped.
   await using planner = await startTestDaemon({
     "maintain-plan": () => ({ turns: [], objections: [], risks: [], canStart: true }),
+    "best-replicas": () => ({
+      host: "lost",
+      hostName: "gamma",
+      state: "dead",
+      domains: [{ domain: "db", name: "db", replica: { host: "near", hostName: "beta" }, unheard: [] }],
+    }),
   });
   /** By the file in node/cli that asks. */
   const asking: Record<string, [typed: string, said: RegExp]> = {
@@ -218,6 +229,10 @@ test("without a terminal, every command that can ask says what it needs, and cha
     "join.ts": [`join --data-dir ${at("new")}`, /token/],
     "maintain.ts": [`maintain --address ${planner.socketPath}`, /not confirmed.*--yes/s],
     "operator-key.ts": [`operator-key ${at("operator.key")}`, /standard input is empty/],
+    "recover-host.ts": [
+      `recover --host gamma --adopt --address ${planner.socketPath}`,
+      /nothing was adopted.*--yes/s,
+    ],
     "restore.ts": [`restore web --from ${at("backup")}`, /nothing was changed. Add --yes/],
     "revoke.ts": ["revoke alpha", /itself|this host/],
     "setup.ts": [`setup --service --root ${folder} --program /usr/bin/sojourn --data-dir /data`, /--yes/],

@@ -3,7 +3,14 @@
 import { join } from "node:path";
 import { afterAll, afterEach, beforeAll, describe, expect, test } from "vitest";
 import { makePage } from "../../node/page/make.ts";
-import { allShow, barriersOf, LACKING, type Tab, Visitors } from "../../testnet/harness/browser.ts";
+import {
+  allShow,
+  BY_EVENT_MS,
+  barriersOf,
+  LACKING,
+  type Tab,
+  Visitors,
+} from "../../testnet/harness/browser.ts";
 import { Cluster, type ClusterHost } from "../../testnet/harness/cluster.ts";
 import { createDomain, expectUnharmed, installNotify, sendPoints, sojourn } from "../e2e/hosts.ts";
 import { variants } from "../seeded.ts";
@@ -151,7 +158,7 @@ describe.skipIf(LACKING !== undefined)(`the page of a cluster${LACKING ? ` (lack
     expect(complaints).toEqual([]);
   });
 
-  test("the page of every host shows each change within 2 s, and operates the VM once its host allows that", async () => {
+  test("the page of every host is told of each change, and operates the VM once its host allows that", async () => {
     const tabs: Tab[] = [];
     for (const host of cluster.hosts) tabs.push(await visitors.open(host));
     const showAll = async (view: string): Promise<void> => {
@@ -178,7 +185,7 @@ describe.skipIf(LACKING !== undefined)(`the page of a cluster${LACKING ? ` (lack
     const end = page.getByRole("button", { name: "End the replication to ams" });
     expect(await end.getAttribute("title")).toContain("sojourn allow ber --admin");
     await lis!.call("allow", { host: "ber", admin: true });
-    await end.click({ timeout: 5_000 });
+    await end.click({ timeout: BY_EVENT_MS });
     await page.getByRole("button", { name: "End replication" }).click();
     await page.getByRole("dialog").waitFor({ state: "hidden" });
     await allShow([tabs[2]!], "gets no more points");

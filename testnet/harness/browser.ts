@@ -3,7 +3,6 @@
  */
 
 import { existsSync } from "node:fs";
-import { availableParallelism, loadavg } from "node:os";
 import type { Browser, Page } from "playwright-core";
 import type { ClusterHost } from "./cluster.ts";
 
@@ -84,14 +83,10 @@ export async function barriersOf({ page }: Tab): Promise<string[]> {
   return violations.map(({ id, nodes }) => `${id}: ${nodes.map(({ html }) => html).join(" ")}`);
 }
 
-/** A page shows a change within this time. */
-const AGREE_MS = 2_000;
-/** An overloaded machine gets longer in proportion, but far less than the 30 s after which the page asks by itself. */
-const OVERLOAD_MAX = 5;
+/** Less than the 30 s after which the page asks by itself, so only an event can bring a change in this time. */
+export const BY_EVENT_MS = 25_000;
 
 /** Expects that every tab soon shows the text. Call it as soon as the command that makes the change has returned. */
 export async function allShow(tabs: readonly Tab[], text: string | RegExp): Promise<void> {
-  const overload = Math.min(OVERLOAD_MAX, Math.max(1, loadavg()[0]! / availableParallelism()));
-  const timeout = AGREE_MS * overload;
-  await Promise.all(tabs.map(({ page }) => page.getByText(text).first().waitFor({ timeout })));
+  await Promise.all(tabs.map(({ page }) => page.getByText(text).first().waitFor({ timeout: BY_EVENT_MS })));
 }

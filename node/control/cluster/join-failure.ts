@@ -28,7 +28,10 @@ export function joinFailure(cause: unknown, token: Facts): unknown {
     return new NodeError("PEER_MISBEHAVED", { reason: cause.message }, { cause });
   }
   const { addresses, relays = [] } = token;
-  const explanation = whyUnreachable([...addresses, ...relays], familiesHere()) ?? likelyCause(cause, token);
+  const certain = whyUnreachable([...addresses, ...relays], familiesHere());
+  const explanation = certain
+    ? { ...certain, reason: `${certain.reason}; ${messageOf(cause)}` }
+    : likelyCause(cause, token);
   return new NodeError("PEER_UNREACHABLE", { host, ...explanation }, { cause });
 }
 

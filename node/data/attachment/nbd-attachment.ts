@@ -180,7 +180,8 @@ export class NbdAttachment implements Attachment {
     this.#since = since;
     this.#incoming = incoming;
     this.#isStaged = held;
-    for (const { untrusted } of stacks) if (untrusted !== undefined) since?.lose(untrusted);
+    for (const { vbd, untrusted } of stacks)
+      if (untrusted !== undefined) since?.lose(`the disk ${vbd.name} may have changed: ${untrusted}`);
   }
 
   /** Opens and exports all disks. If one fails, the others are closed again. */

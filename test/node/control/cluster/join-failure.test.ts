@@ -41,3 +41,10 @@ test("an expired token of a host whose clock was not set says so", () => {
     false,
   ]);
 });
+
+test("a token for this machine does not hide why the attempt has failed", () => {
+  const token = { inviter: "12D3KooW", addresses: ["/ip4/127.0.0.1/tcp/1"], expiresAtMs: 0 };
+  expect((joinFailure(new Error("no answer in time"), token) as Error).message).toContain(
+    "no answer in time",
+  );
+});
