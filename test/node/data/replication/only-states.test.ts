@@ -84,6 +84,24 @@ test("a renamed disk sets the points aside", async () => {
   expect(readFileSync(await beta.pathOf(id, "system"))[0]).toBe(2);
 });
 
+test("a larger `keep` holds for set-aside points before the next point has arrived", async () => {
+  const { alpha, beta, id } = await replicated(2);
+  await alpha.service.domains.halt(id);
+  await alpha.service.domains.change({ domain: id, renamedVbds: [{ from: "root", to: "system" }] });
+  await alpha.service.domains.start(id);
+  for (const byte of [3, 4]) {
+    await alpha.write(id, { block: 0, byte });
+    await alpha.point(id);
+  }
+  const before = await statesOn(beta, id);
+  expect(Object.values(before).slice(0, 3)).toEqual([4, 3, 2]);
+  await alpha.service.replication.protect(id, { host: "beta", name: "beta", keep: 3 });
+  await expect.poll(async () => (await beta.parts.metadata.terms.get(id))?.schedules[0]?.keep).toBe(3);
+  await alpha.stop();
+  await beta.adopt(id);
+  expect(await statesOn(beta, id)).toEqual(before);
+});
+
 describe.each(["stopped", "crashed"])(
   "a host with a new key keeps the last writes of a VM that had %s",
   (end) => {
