@@ -195,7 +195,10 @@ test("a domain that cannot move is taken over and saved, unless that is because 
   host.giveQemu(UUID);
   await expect(takeOver((xml) => xml.replace("</disk>", "<transient/>$&"))).rejects.toThrow("<transient>");
   const record = await takeOver((xml) => xml.replace("</devices>", "<hostdev/>$&"), notes);
-  expect(notes).toEqual([expect.stringMatching(/cannot migrate: .*<hostdev/)]);
+  expect(notes).toEqual([
+    expect.stringMatching(/cannot migrate: .*<hostdev/),
+    expect.stringContaining("each backup and replica lacks the host device"),
+  ]);
   await expect(domains.survey(record)).rejects.toThrow("<hostdev");
   expect(JSON.parse((await domains.surveyToSave(record)).config).definition).toContain("65536");
 });
