@@ -402,7 +402,7 @@ export interface Manager {
 }
 
 /** The times of a guest's files, by inode. */
-export type TimesBeforeStart = ReadonlyMap<string, { ctimeNs: bigint }>;
+export type TimesBeforeStart = ReadonlyMap<string, { ctimeNs: bigint; mtimeNs: bigint | undefined }>;
 
 /** A test guest that writes to all its disks and checks its own data. */
 export interface SelfCheck {

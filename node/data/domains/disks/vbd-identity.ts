@@ -103,17 +103,21 @@ export async function areUnwrittenAtStart(
   return true;
 }
 
-/** True if the running guest's file was written or replaced between its close and the guest's start. */
+/** Like `wasWritten`, for the file of a running guest: only a write before the guest's start counts. */
 export async function wasWrittenBeforeStart(vbd: VbdRecord, times: TimesBeforeStart): Promise<boolean> {
   const before = vbd.identity as unknown as FileIdentity | undefined;
-  if (before?.ctimeNs === undefined) return false;
+  if (before?.ctimeNs === undefined || !(await wasWritten(vbd))) return false;
+  // Read the time afterwards, so that it shows each write of the guest that the samples have shown.
   const now = await stat(vbd.path, { bigint: true });
-  if (String(now.ino) !== before.inode) return !times.has(before.inode);
-  const noted = times.get(before.inode);
-  // The guest has got this file after its start, as at an external snapshot.
-  if (noted === undefined) return false;
+  const isSameFile = String(now.ino) === before.inode;
+  const noted = times.get(String(now.ino));
+  // The guest may have got the file after its start, as at an external snapshot.
+  if (noted === undefined) return !isSameFile && !times.has(before.inode);
   // An earlier time means that the identity was taken after the start.
-  return noted.ctimeNs > BigInt(before.ctimeNs);
+  if (isSameFile && noted.ctimeNs <= BigInt(before.ctimeNs)) return false;
+  // The ctime alone proves no write: libvirt changes it at each start and end, also those that this host has missed.
+  const hadItsTime = noted.mtimeNs !== undefined && isSameTime(BigInt(before.mtimeNs), noted.mtimeNs);
+  return !hadItsTime || now.mtimeNs === noted.mtimeNs;
 }
 
 /** True if the file was certainly not written since it was closed. Ignores its contents, which may be damaged. */

@@ -1,5 +1,5 @@
 import { execFileSync } from "node:child_process";
-import { mkdtempSync, renameSync, rmSync, statSync, utimesSync, writeFileSync } from "node:fs";
+import { chmodSync, mkdtempSync, renameSync, rmSync, statSync, utimesSync, writeFileSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { describe, expect, it, onTestFinished } from "vitest";
@@ -29,6 +29,12 @@ describe("a file counts as written before libvirt's start", () => {
     write(`${path}.new`);
     renameSync(`${path}.new`, path);
   };
+  const writeSecretly = (path: string) => {
+    write(path);
+    utimesSync(path, 1, 1);
+  };
+  /** Changes only the ctime, as libvirt's `chown` does. */
+  const relabel = (path: string) => chmodSync(path, 0o600);
   const nothing = () => undefined;
 
   /** A closed disk. `start` runs the hook's lines for these files, as libvirt does. */
@@ -43,9 +49,9 @@ describe("a file counts as written before libvirt's start", () => {
     // The kernel's clock for file times is coarse.
     do writeFileSync(`${path}.base`, "base");
     while (statSync(`${path}.base`, { bigint: true }).ctimeNs <= statSync(path, { bigint: true }).ctimeNs);
-    const start = (file = path) => {
+    const start = (file = path, hook = NOTING_LINES) => {
       const env = { ...process.env, uuid: "web", xml: `<source file='${file}'/>` };
-      execFileSync("sh", ["-c", NOTING_LINES.replaceAll("/run/libvirt", folder), "hook", "web", "prepare"], {
+      execFileSync("sh", ["-c", hook.replaceAll("/run/libvirt", folder), "hook", "web", "prepare"], {
         env,
       });
       return timesBeforeStart(folder, "web");
@@ -54,16 +60,44 @@ describe("a file counts as written before libvirt's start", () => {
   }
 
   it.each([
-    { what: "was overwritten", before: write, after: nothing, isWritten: true },
-    { what: "was overwritten, and the guest has written", before: write, after: write, isWritten: true },
-    { what: "was replaced", before: replace, after: nothing, isWritten: true },
-    { what: "was written by the guest", before: nothing, after: write, isWritten: false },
-  ])("if it $what: $isWritten", async ({ before, after, isWritten }) => {
+    { what: "was overwritten", beforeStart: write, afterStart: nothing, isWritten: true },
+    {
+      what: "was overwritten, and the guest has written",
+      beforeStart: write,
+      afterStart: write,
+      isWritten: true,
+    },
+    { what: "was replaced", beforeStart: replace, afterStart: nothing, isWritten: true },
+    {
+      what: "was overwritten with the same mtime",
+      beforeStart: writeSecretly,
+      afterStart: nothing,
+      isWritten: true,
+    },
+    { what: "has had an earlier start", beforeStart: relabel, afterStart: relabel, isWritten: false },
+    {
+      what: "has had an earlier start, and the guest has written",
+      beforeStart: relabel,
+      afterStart: write,
+      isWritten: false,
+    },
+    { what: "was written by the guest", beforeStart: nothing, afterStart: write, isWritten: false },
+  ])("if it $what: $isWritten", async ({ beforeStart, afterStart, isWritten }) => {
     const { path, vbd, start } = await closedDisk();
-    before(path);
+    beforeStart(path);
     const times = await start();
-    after(path);
+    afterStart(path);
     expect(await wasWrittenBeforeStart(vbd, times)).toBe(isWritten);
+  });
+
+  it.each([
+    { beforeStart: write, isWritten: true },
+    { beforeStart: relabel, isWritten: false },
+  ])("by the hook of 0.6.0, which notes no mtime: $isWritten", async ({ beforeStart, isWritten }) => {
+    const { path, vbd, start } = await closedDisk();
+    beforeStart(path);
+    const times = await start(path, NOTING_LINES.replace(" %.9Y", ""));
+    expect([times.size, await wasWrittenBeforeStart(vbd, times)]).toEqual([1, isWritten]);
   });
 
   it.each([
