@@ -34,12 +34,12 @@ import type { Notifier } from "./api/notify/notifier.ts";
 import { ControlServer } from "./api/server.ts";
 import { SingleCopyDomains } from "./api/status/single-copy-domains.ts";
 import type { NodeConfig } from "./config/config.ts";
-import type { Doubt } from "./config/config-doubts.ts";
 import { allowedHostsFile, keyFile, tokenFile } from "./config/data-folder.ts";
-import { doubtsOfHooks, hooksFolder } from "./config/hooks-folder.ts";
+import { hooksFolder, warningsOfHooks } from "./config/hooks-folder.ts";
 import { type HostPaths, hostPaths } from "./config/host-paths.ts";
 import { listenMultiaddrs, parseListen } from "./config/listen.ts";
-import { doubtsOfPrograms, refuseOpenKernels } from "./config/open-programs.ts";
+import { refuseOpenKernels, warningsOfPrograms } from "./config/open-programs.ts";
+import type { SettingWarning } from "./config/setting-warnings.ts";
 import { tooLongForDomains } from "./config/socket-path.ts";
 import type { Happening, MigrationSummary } from "./contract/api.ts";
 import { withDomainName } from "./contract/audited-calls.ts";
@@ -134,12 +134,12 @@ type DaemonDeps = {
 };
 
 /** The command line gives the daemon the hypervisors that this host can use, and warnings about its settings. */
-type Known = { usableKinds(): Promise<readonly string[]>; doubts: readonly Doubt[] };
+type Known = { usableKinds(): Promise<readonly string[]>; warnings: readonly SettingWarning[] };
 
 /** Resolves when the daemon has stopped, after a signal or a `stop-daemon` request. */
 export async function runDaemon(config: NodeConfig, known: Known): Promise<void> {
   const host = await openHost(config);
-  for (const doubt of known.doubts) host.log.warn("a setting is probably a mistake", doubt);
+  for (const warning of known.warnings) host.log.warn("a setting is probably a mistake", warning);
   const deps = buildDeps(host);
   const api = buildApi(host, deps, known);
   await runUntil(host.stopped, inOrder(host, deps, api));
@@ -351,7 +351,7 @@ function tellAddresses(cluster: HostCluster, { membership }: ClusterView): void 
 type Api = Part & { serve(): Promise<void> };
 
 /** Builds the servers that carry out commands: the control socket's, HTTP, and the one for other hosts. */
-function buildApi(host: Host, built: DaemonDeps, { usableKinds, doubts }: Known): Api {
+function buildApi(host: Host, built: DaemonDeps, { usableKinds, warnings }: Known): Api {
   const { config, names, log, identity, clock, metadata, cluster, visitors, singleCopy, allowed, stopped } =
     host;
   const { network, gossip, data, recovery, commands, reader, watchers, migrations, eventLog } = built;
@@ -407,11 +407,11 @@ function buildApi(host: Host, built: DaemonDeps, { usableKinds, doubts }: Known)
     dataRestarts: () => data.restarts,
     dataDownMs: () => data.downMs,
     notifier: () => notifier,
-    doubts: async () => [
-      ...doubts,
-      ...notifier.doubts(),
-      ...(await doubtsOfHooks(config)),
-      ...(await doubtsOfPrograms(config)),
+    warnings: async () => [
+      ...warnings,
+      ...notifier.warnings(),
+      ...(await warningsOfHooks(config)),
+      ...(await warningsOfPrograms(config)),
     ],
     checkKernels: (domain) => refuseOpenKernels(config, domain),
     hooksFolder: hooksFolder(config),

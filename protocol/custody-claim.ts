@@ -40,7 +40,7 @@ export type ClaimFacts = {
  * that received the VM in the certificate before. The exception is an adoption (an operator made a host the owner), by
  * a host that once had the VM, or for which this host or the former owner vouches.
  */
-export function doubtOf(
+export function unprovedReasonOf(
   shown: readonly SignedCertificate[],
   { domain, claim, self, held, holder: owner = self, known, hadIt, vouchers }: ClaimFacts,
   crypto: CustodyCrypto,
@@ -114,7 +114,7 @@ export type ArrivalFacts = Pick<ClaimFacts, "domain" | "self" | "known" | "vouch
  * (a signed certificate for each handover) that leads from that owner to the source. If this host has no record of the
  * VM, or its journal was repaired, the chain has to continue from a certificate that this host signed itself.
  */
-export function arrivalDoubtOf(
+export function unprovedArrival(
   shown: readonly SignedCertificate[],
   { domain, source, self, recorded, known, keepers = [], vouchers }: ArrivalFacts,
   crypto: CustodyCrypto,
@@ -135,7 +135,7 @@ export function arrivalDoubtOf(
     known: isOwnerKnown ? known : [...known, ...signedHere],
     ...(isOwnerKnown && { holder: recorded.owner }),
   };
-  return doubtOf(shown, facts, crypto);
+  return unprovedReasonOf(shown, facts, crypto);
 }
 
 /** Whether the certificate has a signature by `host`. Only `verifyChain` checks that it is valid. */

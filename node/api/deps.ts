@@ -4,7 +4,7 @@
  */
 
 import type { Metadata } from "../../storage/metadata/metadata.ts";
-import type { Doubt } from "../config/config-doubts.ts";
+import type { SettingWarning } from "../config/setting-warnings.ts";
 import type { MigrationSummary } from "../contract/api.ts";
 import type { ArrivalSpace } from "../control/arrival-space.ts";
 import type { AuditLog } from "../control/audit/audit-log.ts";
@@ -94,7 +94,7 @@ export type ApiDeps = {
   /** Throws KERNELS_UNGUARDED if every user could change the kernel that the new VM boots. */
   checkKernels(domain: { hypervisor: string; config: string }): Promise<void>;
   /** Warnings about settings of this host that are probably mistakes. */
-  doubts(): Promise<readonly Doubt[]>;
+  warnings(): Promise<readonly SettingWarning[]>;
   /** How often the data process has died since the daemon's start. */
   dataRestarts(): number;
   /** How long the data process has been restarting; 0 while it runs. */

@@ -1,7 +1,7 @@
 /** Asks another host what its hypervisor lacks to run a VM. */
 
 import type { DomainRecord } from "../../storage/metadata/records.ts";
-import { untilAborted } from "../../storage/turns.ts";
+import { untilAborted } from "../../storage/queues.ts";
 import type { HostAsker } from "../control/peers/host-requests.ts";
 import { NEEDS_WHEN_OFF } from "../hypervisors/xen/host-comparison.ts";
 import type { HostDifference, Needy } from "../ipc/data-side.ts";

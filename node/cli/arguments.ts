@@ -3,7 +3,7 @@
 import { InvalidArgumentError } from "commander";
 import type { BandwidthRule } from "../contract/api.ts";
 import { parseDuration } from "../system/durations.ts";
-import { doubtUnit, explainSize, parseSize, withoutPerSecond } from "../system/sizes.ts";
+import { explainSize, parseSize, unitWarning, withoutPerSecond } from "../system/sizes.ts";
 
 export function integer({
   min,
@@ -36,8 +36,8 @@ export function size(text: string): number {
  */
 export function sizeWithUnit(unit: string, { leastBytes = 65_536 } = {}): (text: string) => number {
   return (text) => {
-    const doubt = doubtUnit(text, { leastBytes, unit });
-    if (doubt !== undefined) throw new InvalidArgumentError(doubt);
+    const warning = unitWarning(text, { leastBytes, unit });
+    if (warning !== undefined) throw new InvalidArgumentError(warning);
     return size(text);
   };
 }

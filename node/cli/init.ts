@@ -78,7 +78,8 @@ export async function prepareHost(options: HostOptions) {
   }
   const tooLong = tooLongForDomains(dataDir);
   if (tooLong !== undefined) printWarning(tooLong);
-  if (existing !== undefined) for (const doubt of (await loadConfig(dataDir)).doubts) printWarning(doubt);
+  if (existing !== undefined)
+    for (const warning of (await loadConfig(dataDir)).warnings) printWarning(warning);
   for (const closed of await examineClosedPorts(config)) printWarning(closed);
   const keyCreated = (await loadIdentity(key)) === undefined;
   const identity = await loadOrCreateIdentity(key);

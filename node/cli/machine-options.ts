@@ -30,10 +30,10 @@ export function vbdRequest(text: string): VbdRequest {
 }
 
 /** A disk size below this number needs a unit. The user probably means GiB or MiB, not bytes. */
-const VBD_BYTES_DOUBTED = 1 << 20;
+const PLAUSIBLE_VBD_BYTES_MIN = 1 << 20;
 
 function vbdSize(text: string): number {
-  return sizeWithUnit(Number(text) < 1024 ? "GiB" : "MiB", { leastBytes: VBD_BYTES_DOUBTED })(text);
+  return sizeWithUnit(Number(text) < 1024 ? "GiB" : "MiB", { leastBytes: PLAUSIBLE_VBD_BYTES_MIN })(text);
 }
 
 /**

@@ -96,13 +96,13 @@ async function adopt(
 }
 
 function formatLost({ domains }: Lost): string {
-  const doubts = domains
+  const warnings = domains
     .filter(({ unheard }) => unheard.length > 0)
     .map(
       ({ name, unheard }) =>
         `${name} may have a newer replica on ${unheard.join(" or ")}, which does not answer`,
     );
-  return `${formatTable(COLUMNS, domains)}${doubts.map((line) => `${printable(line)}\n`).join("")}`;
+  return `${formatTable(COLUMNS, domains)}${warnings.map((line) => `${printable(line)}\n`).join("")}`;
 }
 
 function lossOf({ replica }: LostVm): string {

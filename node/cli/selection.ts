@@ -3,7 +3,7 @@
 import { Option } from "commander";
 import { hasLabels, type Labels } from "../../protocol/labels.ts";
 import { ID_BEGINNING_MIN } from "../../protocol/names.ts";
-import type { DomainRow, Want } from "../contract/api.ts";
+import type { DomainRow, StatusProblem } from "../contract/api.ts";
 import type { ControlClient } from "../contract/client.ts";
 import { unlistedNotice } from "../contract/unlisted.ts";
 import { NodeError } from "../errors/errors.ts";
@@ -15,7 +15,7 @@ export type Selected = Pick<DomainRow, "id" | "name">;
 export type SelectOptions = { label?: Labels; all?: boolean };
 
 /** `partial`: further VMs may have the labels, but this host does not know them. */
-export type Selection<Vm = Selected> = { vms: readonly Vm[]; partial?: Want | undefined };
+export type Selection<Vm = Selected> = { vms: readonly Vm[]; partial?: StatusProblem | undefined };
 
 export function labelOption(description = "all VMs with this label; may be repeated"): Option {
   return new Option("--label <key=value>", description).argParser(labelList);
@@ -61,6 +61,6 @@ async function namedDomains(client: ControlClient, names: readonly string[]): Pr
   return [...found.values()];
 }
 
-export function printNotice({ says, remedy = "" }: Pick<Want, "says" | "remedy">): void {
+export function printNotice({ says, remedy = "" }: Pick<StatusProblem, "says" | "remedy">): void {
   process.stderr.write(`sojourn: ${printable(says)}\n  remedy: ${printable(remedy)}\n`);
 }

@@ -3,7 +3,7 @@
  * failure does not stop the others, and the exit code is 0 only if all have succeeded.
  */
 
-import { Lanes } from "../../storage/turns.ts";
+import { Semaphore } from "../../storage/queues.ts";
 import type { ApiErrorBody, DomainRow } from "../contract/api.ts";
 import type { ControlClient } from "../contract/client.ts";
 import { type ApiOptions, printResult, withClient } from "./command.ts";
@@ -42,10 +42,10 @@ export async function forEachVm<Vm extends Selected>(
   options: ApiOptions,
   work: Work<Vm>,
 ): Promise<void> {
-  const lanes = new Lanes(work.atOnce);
+  const slots = new Semaphore(work.atOnce);
   const [waiting, running] = [new Set(vms), new Set<Selected>()];
   const inTurn = (vm: Vm): Promise<Outcome> =>
-    lanes.run(() => {
+    slots.run(() => {
       waiting.delete(vm);
       running.add(vm);
       return outcomeOf(vm, options, work).finally(() => running.delete(vm));

@@ -48,7 +48,7 @@ export function addStatus(program: Command): void {
 async function statusOf(client: ControlClient, domain: string): Promise<DomainStatus> {
   const { name, state, hostName, advice, backup } = await client.call("show", { domain });
   const wants = (await client.call("status", {})).wants.filter(
-    (want) => want.domain === name || want.domains?.includes(name) === true,
+    (problem) => problem.domain === name || problem.domains?.includes(name) === true,
   );
   const sentence = `${name} is ${state} on ${hostName}: ${advice}`;
   return {

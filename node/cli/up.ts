@@ -3,9 +3,9 @@
 import { existsSync } from "node:fs";
 import { join } from "node:path";
 import { type Command, Option } from "commander";
-import type { Doubt } from "../config/config-doubts.ts";
 import { keyFile } from "../config/data-folder.ts";
 import { checkNamed, checkPrivate } from "../config/private-folder.ts";
+import type { SettingWarning } from "../config/setting-warnings.ts";
 import { dataFolder, defaultDataDir } from "../config/socket-path.ts";
 import { NodeError } from "../errors/errors.ts";
 import { addCommand } from "./command.ts";
@@ -24,7 +24,7 @@ type UpOptions = {
 type DaemonModule = {
   runDaemon(
     config: unknown,
-    host: { usableKinds(): Promise<readonly string[]>; doubts: readonly Doubt[] },
+    host: { usableKinds(): Promise<readonly string[]>; warnings: readonly SettingWarning[] },
   ): Promise<void>;
 };
 
@@ -72,13 +72,13 @@ async function up({
     return printFailure(missing.toBody(), { json: false });
   }
   if (!trustFolder) await checkPrivate(dataDir);
-  const { config, doubts } = await loadConfig(dataDir, options);
+  const { config, warnings } = await loadConfig(dataDir, options);
   if (holdPort) return holdHttpPort(config.http.listen);
   if (!trustFolder) await checkNamed(config);
   const daemon: string = "../daemon.ts";
   const { runDaemon } = (await import(daemon)) as DaemonModule;
   const { usableKinds } = await import("./doctor/hypervisors.ts");
-  await runDaemon(config, { usableKinds: () => usableKinds(config), doubts });
+  await runDaemon(config, { usableKinds: () => usableKinds(config), warnings });
 }
 
 async function holdHttpPort(listen: string): Promise<void> {

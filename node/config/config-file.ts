@@ -8,15 +8,15 @@ import { messageOf } from "../../protocol/errors.ts";
 import { NodeError } from "../errors/errors.ts";
 import { readHandedText } from "../system/handed-text.ts";
 import { type NodeConfig, NodeConfigSchema, parseConfig } from "./config.ts";
-import { type Doubt, doubtsOf } from "./config-doubts.ts";
 import { applyFlags } from "./config-flags.ts";
 import { configFile } from "./data-folder.ts";
 import { type HandedJson, readHandedJson } from "./handed-json.ts";
+import { type SettingWarning, warningsOf } from "./setting-warnings.ts";
 
 export type LoadedConfig = {
   config: NodeConfig;
   /** Settings that most likely do not say what the user means. */
-  doubts: readonly Doubt[];
+  warnings: readonly SettingWarning[];
   /** False if there is no file, so that all settings have their defaults. */
   hasFile: boolean;
 };
@@ -35,7 +35,7 @@ export async function loadConfig(
   const { repeated = [], lastOnly } = handed ?? {};
   const parse = (said: unknown): NodeConfig =>
     placed(parseConfig(applyFlags(NodeConfigSchema, said, { ...flags, dataDir }), file));
-  const doubts: Doubt[] = [];
+  const warnings: SettingWarning[] = [];
   let value = handed?.value;
   let config: NodeConfig;
   try {
@@ -45,7 +45,7 @@ export async function loadConfig(
     // If a section appears twice, retry with only the last one. Released versions ignored the first.
     value = lastOnly;
     config = parse(value);
-    doubts.push({
+    warnings.push({
       found: `a section appears twice in config.json, and the first one has a mistake: ${messageOf(error)}`,
       costs: "only the last one counts",
       remedy: "merge the two sections into one",
@@ -53,12 +53,16 @@ export async function loadConfig(
   }
   const { dataDir: _named, ...others } = flags;
   const settings = { value: applyFlags(NodeConfigSchema, value, others), config, schema: NodeConfigSchema };
-  if (handed === undefined) doubts.push(...(await doubtOfName(file)));
-  return { config, doubts: [...doubts, ...doubtsOf(settings, repeated)], hasFile: handed !== undefined };
+  if (handed === undefined) warnings.push(...(await warningOfName(file)));
+  return {
+    config,
+    warnings: [...warnings, ...warningsOf(settings, repeated)],
+    hasFile: handed !== undefined,
+  };
 }
 
 /** Called if there is no `config.json`. Looks for a file with a similar name, such as `config.json.txt`. */
-async function doubtOfName(file: string): Promise<Doubt[]> {
+async function warningOfName(file: string): Promise<SettingWarning[]> {
   // This is only for a hint.
   const names = await readdir(dirname(file)).catch((): string[] => []);
   const found = names.find((name) => /^config(?:uration)?(?:\.jsonc?)?(?:\.txt)?$/i.test(name.trim()));

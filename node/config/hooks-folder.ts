@@ -9,8 +9,8 @@ import { join } from "node:path";
 import { toType } from "../../protocol/command-text.ts";
 import { isSlip } from "../system/key-hints.ts";
 import type { NodeConfig } from "./config.ts";
-import type { Doubt } from "./config-doubts.ts";
 import { hostPaths } from "./host-paths.ts";
+import type { SettingWarning } from "./setting-warnings.ts";
 
 export const HOOKS = {
   "pre-migrate": "at the source, before anything is sent; a failure prevents the migration",
@@ -66,7 +66,9 @@ function hookMeant(name: string): HookName | undefined {
 }
 
 /** Returns what keeps this host's hooks from running, for `status` and `doctor`. */
-export async function doubtsOfHooks(config: Pick<NodeConfig, "dataDir" | "hooks">): Promise<Doubt[]> {
+export async function warningsOfHooks(
+  config: Pick<NodeConfig, "dataDir" | "hooks">,
+): Promise<SettingWarning[]> {
   const folder = hooksFolder(config);
   const found = await readdir(folder).catch((error: NodeJS.ErrnoException) => error);
   if (found instanceof Error) {
@@ -81,7 +83,7 @@ export async function doubtsOfHooks(config: Pick<NodeConfig, "dataDir" | "hooks"
       },
     ];
   }
-  const strays = (await strayFiles(folder)).flatMap(({ name, meant }): Doubt[] => {
+  const strays = (await strayFiles(folder)).flatMap(({ name, meant }): SettingWarning[] => {
     if (meant === undefined || found.includes(meant)) return [];
     return [
       {
@@ -92,11 +94,11 @@ export async function doubtsOfHooks(config: Pick<NodeConfig, "dataDir" | "hooks"
     ];
   });
   const hooks = NAMES.filter((hook) => found.includes(hook));
-  return [...strays, ...(await Promise.all(hooks.map((hook) => doubtOfHook(folder, hook)))).flat()];
+  return [...strays, ...(await Promise.all(hooks.map((hook) => warningOfHook(folder, hook)))).flat()];
 }
 
 /** Returns why a hook that exists cannot run; nothing if it can. */
-export async function doubtOfHook(folder: string, hook: HookName): Promise<Doubt[]> {
+export async function warningOfHook(folder: string, hook: HookName): Promise<SettingWarning[]> {
   const path = join(folder, hook);
   // After an error, `access` fails too, and the hook is named.
   const isFolder = (await stat(path).catch(() => undefined))?.isDirectory() ?? false;

@@ -7,23 +7,27 @@ import { z } from "zod";
 import { JsonFile } from "../system/json-file.ts";
 import type { HostPaths } from "./host-paths.ts";
 
-const Doubt = z.object({ domain: z.string(), atMs: z.number(), untilMs: z.number() });
-type Doubt = z.infer<typeof Doubt>;
+const KeptState = z.object({ domain: z.string(), atMs: z.number(), untilMs: z.number() });
+type KeptState = z.infer<typeof KeptState>;
 
 export class KeptInDoubt {
-  readonly #file: JsonFile<Doubt[]>;
+  readonly #file: JsonFile<KeptState[]>;
 
   constructor({ keptInDoubt }: Pick<HostPaths, "keptInDoubt">) {
     // Without the list, all later states count as certain losses.
-    this.#file = new JsonFile(keptInDoubt, { schema: z.array(Doubt), empty: [], onDamage: () => undefined });
+    this.#file = new JsonFile(keptInDoubt, {
+      schema: z.array(KeptState),
+      empty: [],
+      onDamage: () => undefined,
+    });
   }
 
   has(domain: string, atMs: number): boolean {
-    return this.#file.read().some((doubt) => doubt.domain === domain && doubt.atMs === atMs);
+    return this.#file.read().some((state) => state.domain === domain && state.atMs === atMs);
   }
 
   /** Also forgets the states that have expired. */
-  add(doubt: Doubt, nowMs: number): Promise<void> {
-    return this.#file.change((doubts) => [...doubts.filter(({ untilMs }) => untilMs > nowMs), doubt]);
+  add(state: KeptState, nowMs: number): Promise<void> {
+    return this.#file.change((states) => [...states.filter(({ untilMs }) => untilMs > nowMs), state]);
   }
 }

@@ -8,25 +8,25 @@ import { isAbsolute } from "node:path";
 import { NodeError } from "../errors/errors.ts";
 import { traitsOf } from "../hypervisors/kinds.ts";
 import type { NodeConfig } from "./config.ts";
-import type { Doubt } from "./config-doubts.ts";
 import { opennessOf } from "./private-folder.ts";
+import type { SettingWarning } from "./setting-warnings.ts";
 
 type Settings = Pick<NodeConfig, "qemu" | "xen">;
 
 /** Reports the programs and kernel folders that every user can change, for `status` and `doctor`. */
-export async function doubtsOfPrograms({ qemu, xen }: Settings): Promise<Doubt[]> {
+export async function warningsOfPrograms({ qemu, xen }: Settings): Promise<SettingWarning[]> {
   const named = {
     "qemu.kernelFolder": qemu.kernelFolder,
     "xen.kernelFolder": xen.kernelFolder,
     "qemu.executable": qemu.executable,
     "xen.xl": xen.xl,
   };
-  const doubts: Doubt[] = [];
+  const warnings: SettingWarning[] = [];
   for (const [setting, path] of Object.entries(named)) {
     const openness = path === undefined || !isAbsolute(path) ? undefined : await opennessOf(path);
     if (openness === undefined) continue;
     const isKernel = setting.endsWith("kernelFolder");
-    doubts.push({
+    warnings.push({
       found: `${setting} depends on ${openness.path}, which every user can change`,
       costs: isKernel
         ? "any local user could take over the VMs that boot from there; new VMs with a kernel from there are refused"
@@ -34,7 +34,7 @@ export async function doubtsOfPrograms({ qemu, xen }: Settings): Promise<Doubt[]
       remedy: openness.remedy,
     });
   }
-  return doubts;
+  return warnings;
 }
 
 /**

@@ -8,7 +8,7 @@
  */
 
 import { setTimeout as pause } from "node:timers/promises";
-import { Lanes } from "../../storage/turns.ts";
+import { Semaphore } from "../../storage/queues.ts";
 import type { ApiError } from "../errors/control-errors.ts";
 import { NodeError } from "../errors/errors.ts";
 import { nodeErrorOf } from "../errors/told-errors.ts";
@@ -96,8 +96,8 @@ export class HostDrain {
   readonly vms: DrainedVm[] = [];
   readonly #plan: DrainPlan;
   readonly #jobs: Job[] = [];
-  readonly #moves: Lanes;
-  readonly #stops = new Lanes(STOPS_AT_ONCE);
+  readonly #moves: Semaphore;
+  readonly #stops = new Semaphore(STOPS_AT_ONCE);
   readonly #destinations: DrainDestinations;
   #isCancelled = false;
 
@@ -105,7 +105,7 @@ export class HostDrain {
   constructor(plan: DrainPlan, rows: readonly DomainRow[]) {
     this.#plan = plan;
     this.#destinations = new DrainDestinations(plan);
-    this.#moves = new Lanes(plan.movesAtOnce);
+    this.#moves = new Semaphore(plan.movesAtOnce);
     this.#addJobs(rows, { hasArrived: false });
   }
 

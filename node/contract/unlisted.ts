@@ -1,14 +1,14 @@
 /** Says that a list of VMs is partial, in the same words for `list`, `status` and the web page. */
 
 import { toType } from "../../protocol/command-text.ts";
-import type { MemberRow, Want } from "./api.ts";
+import type { MemberRow, StatusProblem } from "./api.ts";
 
 export function unlistedCount(members: readonly MemberRow[]): number {
   return members.reduce((sum, { unlisted = 0 }) => sum + unlisted, 0);
 }
 
 /** Returns the notice about the VMs that these hosts have and this host does not know; undefined if there are none. */
-export function unlistedNotice(members: readonly MemberRow[]): Want | undefined {
+export function unlistedNotice(members: readonly MemberRow[]): StatusProblem | undefined {
   const [first, ...others] = members.filter(({ unlisted }) => unlisted !== undefined);
   if (first === undefined) return undefined;
   const { hostName } = first;

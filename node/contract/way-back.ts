@@ -5,7 +5,7 @@
 
 import { setTimeout as pause } from "node:timers/promises";
 import { toType } from "../../protocol/command-text.ts";
-import { Lanes } from "../../storage/turns.ts";
+import { Semaphore } from "../../storage/queues.ts";
 import type { ApiError } from "../errors/control-errors.ts";
 import { NodeError } from "../errors/errors.ts";
 import { nodeErrorOf } from "../errors/told-errors.ts";
@@ -77,14 +77,14 @@ export function absenceOf({ id, name, home }: DomainRow): Absence {
 
 /** Brings each VM home, and starts it if it should run. Never rejects. */
 export function putBack(way: WayBack, vms: readonly Absence[]): Promise<ReturnedVm[]> {
-  const lanes = new Lanes(way.movesAtOnce ?? MOVES_AT_ONCE);
+  const slots = new Semaphore(way.movesAtOnce ?? MOVES_AT_ONCE);
   const patience = new Patience(way.patienceMs ?? PATIENCE_MS);
   const putOne = async (vm: Absence): Promise<ReturnedVm> => {
     const row = { domain: vm.id, name: vm.name };
-    const { error, report } = vm.isAway ? await fetchPatiently(way, vm, { lanes, patience }) : {};
+    const { error, report } = vm.isAway ? await fetchPatiently(way, vm, { slots, patience }) : {};
     if (error !== undefined) return { ...row, outcome: "failed", reason: reasonOf(error, way.home) };
     try {
-      const restart = report === undefined || report.wasOff ? await lanes.run(() => startIfDue(way, vm)) : [];
+      const restart = report === undefined || report.wasOff ? await slots.run(() => startIfDue(way, vm)) : [];
       const notes = [
         ...restart,
         ...(report === undefined ? [] : replicationNotes(report)),
@@ -105,11 +105,11 @@ type Fetched = { error?: ApiError; report?: HopReport };
 async function fetchPatiently(
   way: WayBack,
   { id }: Absence,
-  { lanes, patience }: { lanes: Lanes; patience: Patience },
+  { slots, patience }: { slots: Semaphore; patience: Patience },
 ): Promise<Fetched> {
   let busySinceMs: number | undefined;
   for (let waitMs = RETRY_MS; ; waitMs = Math.min(2 * waitMs, RETRY_MS_MAX)) {
-    const { error, report } = await lanes.run(() => fetchOne(way, id));
+    const { error, report } = await slots.run(() => fetchOne(way, id));
     if (report !== undefined) patience.renew();
     if (error === undefined) return { ...(report && { report }) };
     if (IS_MOVING.has(error.code)) {

@@ -1,6 +1,6 @@
 /** Connects to a migration's destination while the migration is still being checked. */
 
-import { untilAborted } from "../../storage/turns.ts";
+import { untilAborted } from "../../storage/queues.ts";
 import type { Connection, Network } from "../transport/network.ts";
 
 /** A connection that no migration has taken by then is closed: the migration was refused, or waits for its turn. */

@@ -52,8 +52,8 @@ import { MigrationService } from "./services/migration-service.ts";
 import { PlanService } from "./services/plan-service.ts";
 import { ReplicationService } from "./services/replication-service.ts";
 import { StatusService } from "./services/status-service.ts";
-import type { Comparison, ComparisonGuard } from "./transfer/block-reader.ts";
-import type { LiveReading, ReadGuard, ReadGuardDeps } from "./transfer/read-guard.ts";
+import type { Comparison, DamageFilter } from "./transfer/block-reader.ts";
+import type { LiveReading, ReadChecker, ReadCheckerDeps } from "./transfer/read-checker.ts";
 import { ReceptionRoom } from "./transfer/reception-room.ts";
 import { VersionGate } from "./version-gate.ts";
 
@@ -100,11 +100,11 @@ type ControlPeers = Pick<ControlSide["peers"], "pointsOf"> & {
 /** All parts of the data process. Each of them takes such an object as its dependencies. */
 export type DataParts = HostDeps &
   ControlPeers &
-  Required<ReadGuardDeps> & {
+  Required<ReadCheckerDeps> & {
     link: NodeConfig["migration"];
     freezer: Freezer;
     managedDisks: HostDomains["disks"];
-    guardComparison(comparison: Comparison): ComparisonGuard;
+    filterComparison(comparison: Comparison): DamageFilter;
     tellDoubts(domain: string, host: string): Promise<void>;
     marks: BackupMarks;
     exports: ExportRegistry;
@@ -234,8 +234,8 @@ function buildDomains(host: HostDeps): DataParts {
     ...peers,
     freezer,
     domains,
-    guardComparison: (comparison: Comparison): ComparisonGuard => checks.guardComparison(comparison),
-    guardReads: (reading: LiveReading): ReadGuard => checks.guardReads(reading),
+    filterComparison: (comparison: Comparison): DamageFilter => checks.filterComparison(comparison),
+    checkReads: (reading: LiveReading): ReadChecker => checks.checkReads(reading),
     writesAtRest: (domain: DomainRecord): Promise<LiveReading["written"]> => checks.writesAtRest(domain),
     tellDoubts: (domain: string, host: string): Promise<void> => checks.tellDoubts(domain, host),
     managedDisks: domains.disks,

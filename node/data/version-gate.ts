@@ -9,7 +9,7 @@ import {
   MIGRATION_PROTOCOL,
   POINTS_PROTOCOL,
 } from "../../protocol/limits.ts";
-import { untilAborted } from "../../storage/turns.ts";
+import { untilAborted } from "../../storage/queues.ts";
 import { NodeError } from "../errors/errors.ts";
 import { refusalOf } from "../errors/peer-words.ts";
 import type { ControlSide } from "../ipc/control-side.ts";

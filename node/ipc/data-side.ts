@@ -201,7 +201,7 @@ export type VbdCells = { bytes: number; cells: Uint8Array };
  * is in one lane only: that of the generation that last wrote it. If a device cannot tell which blocks were never
  * written, the lane of the oldest generations is absent.
  */
-export type VbdLanes = {
+export type VbdMapRows = {
   sizeBytes: number;
   from: number;
   to: number;
@@ -377,7 +377,7 @@ export type PlanSide = {
    * Returns a map of a virtual disk: in which generation (the VM's time on one host) each part was last written. Throws
    * DOMAIN_FROZEN, VBD_UNKNOWN.
    */
-  vbdMap(query: string, part: VbdPart): Promise<VbdLanes>;
+  vbdMap(query: string, part: VbdPart): Promise<VbdMapRows>;
 };
 
 /** Sets up and ends the replication of this host's VMs. */

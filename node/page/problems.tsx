@@ -13,12 +13,12 @@ import { linkTo } from "./router.ts";
 import { Remedy, withCode } from "./states.tsx";
 import { asSentence } from "./words.ts";
 
-type Want = Status["wants"][number];
+type StatusProblem = Status["wants"][number];
 
 /** At most this many problems are shown. More would push the rest of the page out of sight. */
 const SHOWN_MAX = 8;
 
-export function Problems({ wants }: { wants: readonly Want[] }) {
+export function Problems({ wants }: { wants: readonly StatusProblem[] }) {
   const [isAll, showAll] = useState(false);
   if (wants.length === 0) return null;
   const shown = isAll ? wants : wants.slice(0, SHOWN_MAX);
@@ -47,7 +47,7 @@ export function Problems({ wants }: { wants: readonly Want[] }) {
   );
 }
 
-function Act({ want: { code, domain, host } }: { want: Want }) {
+function Act({ want: { code, domain, host } }: { want: StatusProblem }) {
   if (code === "MAINTENANCE_RUNS" || code === "MAINTENANCE_STOPPED")
     return (
       <div class="act">

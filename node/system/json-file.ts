@@ -4,7 +4,7 @@ import { readFileSync } from "node:fs";
 import { isDeepStrictEqual } from "node:util";
 import type { z } from "zod";
 import { errnoOf } from "../../storage/errors.ts";
-import { Turns } from "../../storage/turns.ts";
+import { SerialQueue } from "../../storage/queues.ts";
 import { replaceFile } from "./replace-file.ts";
 
 export type JsonFileOptions<Value> = {
@@ -20,7 +20,7 @@ export type JsonFileOptions<Value> = {
 export class JsonFile<Value> {
   readonly #path: string;
   readonly #options: JsonFileOptions<Value>;
-  readonly #turns = new Turns();
+  readonly #queue = new SerialQueue();
   #stored: Value | undefined;
   #assumed: Value | undefined;
 
@@ -39,7 +39,7 @@ export class JsonFile<Value> {
    * durable before `read` returns it. An unchanged value is not written.
    */
   change(edit: (value: Readonly<Value>) => Value | Promise<Value>): Promise<void> {
-    return this.#turns.run(async () => {
+    return this.#queue.run(async () => {
       const next = await edit(this.read());
       if (!isDeepStrictEqual(next, this.#stored))
         await replaceFile(this.#path, `${JSON.stringify(next, null, 2)}\n`);
@@ -56,7 +56,7 @@ export class JsonFile<Value> {
 
   /** Resolves when all changes so far have ended. */
   idle(): Promise<void> {
-    return this.#turns.idle();
+    return this.#queue.idle();
   }
 
   #load(): Value {

@@ -60,7 +60,7 @@ export function explainSize(text: string): string | undefined {
  * Checks a number without a unit, which means bytes. If it is so small that the user must have meant another unit,
  * returns a text that suggests one; otherwise undefined.
  */
-export function doubtUnit(text: string, options: { leastBytes: number; unit: string }): string | undefined {
+export function unitWarning(text: string, options: { leastBytes: number; unit: string }): string | undefined {
   const number = text.trim();
   if (!/^\d+$/.test(number) || Number(number) === 0 || Number(number) >= options.leastBytes) return undefined;
   return `"${number}" without a unit is ${number} bytes: did you mean ${number}${options.unit}?`;

@@ -4,9 +4,9 @@
  */
 
 import { assert } from "../../protocol/errors.ts";
-import { Turns, untilAborted } from "../../storage/turns.ts";
+import { SerialQueue, untilAborted } from "../../storage/queues.ts";
+import { ChannelQueue } from "./channel-queue.ts";
 import { NetworkError } from "./errors.ts";
-import { MemoryLane } from "./memory-lane.ts";
 import { type Channel, type FrameSource, type HostId, sendAll } from "./network.ts";
 
 const FRAME_SIZE_MAX = 2 << 20;
@@ -21,8 +21,8 @@ export function channelPair(
   [first, second]: readonly [ChannelEnd, ChannelEnd],
   windowSizeBytes = WINDOW_SIZE_BYTES,
 ): [MemoryChannel, MemoryChannel] {
-  const there = new MemoryLane(windowSizeBytes, first.onSent);
-  const back = new MemoryLane(windowSizeBytes, second.onSent);
+  const there = new ChannelQueue(windowSizeBytes, first.onSent);
+  const back = new ChannelQueue(windowSizeBytes, second.onSent);
   return [
     new MemoryChannel(
       { peer: second.host, protocol, out: there, in: back },
@@ -35,16 +35,16 @@ export function channelPair(
   ];
 }
 
-type Ends = { peer: HostId; protocol: string; out: MemoryLane; in: MemoryLane };
+type Ends = { peer: HostId; protocol: string; out: ChannelQueue; in: ChannelQueue };
 
 export class MemoryChannel implements Channel {
   readonly peer: HostId;
   readonly protocol: string;
   readonly sink = (source: FrameSource): Promise<void> => sendAll(this, source);
-  readonly #out: MemoryLane;
-  readonly #in: MemoryLane;
+  readonly #out: ChannelQueue;
+  readonly #in: ChannelQueue;
   readonly #frameSizeMax: number;
-  readonly #sends = new Turns();
+  readonly #sends = new SerialQueue();
   #reading = false;
   #closing: Promise<void> | undefined;
 

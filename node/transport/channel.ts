@@ -15,7 +15,7 @@ import type { Stream, StreamCloseEvent } from "@libp2p/interface";
 import { assert } from "../../protocol/errors.ts";
 import { FRAME_BODY_SIZE_MAX } from "../../protocol/limits.ts";
 import { lasting } from "../../storage/blocks/bulk-buffers.ts";
-import { Turns, untilAborted } from "../../storage/turns.ts";
+import { SerialQueue, untilAborted } from "../../storage/queues.ts";
 import { drained } from "./drained.ts";
 import { NetworkError } from "./errors.ts";
 import { encodeFrame, FRAME_HEADER_SIZE, FrameDecoder, sizeOf } from "./framing.ts";
@@ -55,7 +55,7 @@ export class StreamChannel implements Channel {
   #reading = false;
   #wake: (() => void) | undefined;
 
-  readonly #sends = new Turns();
+  readonly #sends = new SerialQueue();
   #closing: Promise<void> | undefined;
 
   constructor(

@@ -14,7 +14,7 @@ import { type Ping, ping } from "@libp2p/ping";
 import { CODE_P2P, type Multiaddr, multiaddr } from "@multiformats/multiaddr";
 import { createLibp2p, type Libp2p } from "libp2p";
 import { assert, messageOf, toError } from "../../protocol/errors.ts";
-import { Turns } from "../../storage/turns.ts";
+import { SerialQueue } from "../../storage/queues.ts";
 import { AddressWatch } from "./address-watch.ts";
 import { Admission, type AdmissionOptions } from "./admission.ts";
 import { boundedYamux, type YamuxBounds } from "./bounded-yamux.ts";
@@ -104,7 +104,7 @@ export class Libp2pNetwork implements KeyedNetwork {
   readonly #handlers = new Map<string, ChannelHandler>();
   readonly #connections = new Map<Libp2pStreams, Libp2pConnection>();
   /** By peer: the queue in which dials to that host run one after the other. The queues are never removed. */
-  readonly #dials = new Map<string, Turns>();
+  readonly #dials = new Map<string, SerialQueue>();
   readonly #admission: Admission;
   readonly #handshakes: HandshakeRooms;
   readonly #guests = new Set<Libp2pConnection>();
@@ -258,9 +258,9 @@ export class Libp2pNetwork implements KeyedNetwork {
     }
     // Dial the same peer only once at a time: libp2p would merge simultaneous dials into one connection, even
     // with `force`.
-    const turns = this.#dials.get(key) ?? new Turns();
-    this.#dials.set(key, turns);
-    return turns.run(() => this.#dialOnce(target, signal), signal);
+    const queue = this.#dials.get(key) ?? new SerialQueue();
+    this.#dials.set(key, queue);
+    return queue.run(() => this.#dialOnce(target, signal), signal);
   }
 
   /** Makes one dial attempt. `met`: an already connected socket, hole-punched or relayed. */

@@ -20,7 +20,7 @@ import { accusationBy, changed, hastenExchange, proven, raise, refute, tellOn, v
 import { ACCUSATIONS_MAX } from "./limits.ts";
 import { accusersOf, isGone, type Member, type Suspicion } from "./member-table.ts";
 import type { Accusation, HostId, MemberRecord, Update } from "./messages.ts";
-import { hostCount, setTimer, type Turn } from "./state.ts";
+import { hostCount, type Stepping, setTimer } from "./state.ts";
 import { confirm, newSuspicion } from "./suspicion.ts";
 import { areTwins, bornAs, heardOf } from "./twins.ts";
 
@@ -42,35 +42,35 @@ export type Source = {
  */
 const LOOKS_MAX = 16;
 
-export function believe(turn: Turn, update: Update, source: Source): void {
+export function believe(stepping: Stepping, update: Update, source: Source): void {
   const { record } = update;
-  if (record.host === turn.state.self) {
-    hearAboutUs(turn, update, source);
+  if (record.host === stepping.state.self) {
+    hearAboutUs(stepping, update, source);
     return;
   }
-  const member = turn.state.table.get(record.host);
+  const member = stepping.state.table.get(record.host);
   if (member === undefined) {
-    meet(turn, update, source);
+    meet(stepping, update, source);
     return;
   }
   const known = member.update;
   if (known === update || record.incarnation < known.record.incarnation) return;
   if (record.incarnation > known.record.incarnation) {
-    if (!verified(turn, record, source.peer)) return;
-    settle(turn, member, bare(update), source);
+    if (!verified(stepping, record, source.peer)) return;
+    settle(stepping, member, bare(update), source);
   } else if (!isSame(record, known.record)) {
-    if (!verified(turn, record, source.peer)) return;
-    contradict(turn, member, record, source);
+    if (!verified(stepping, record, source.peer)) return;
+    contradict(stepping, member, record, source);
   }
-  if (update.accusations.length > 0) accuse(turn, member, update, source);
-  else if (source.exchange) tellIfDoubted(turn, record.host);
+  if (update.accusations.length > 0) accuse(stepping, member, update, source);
+  else if (source.exchange) tellIfDoubted(stepping, record.host);
 }
 
 /**
  * Tells `host` that we believe it suspect or gone, so that it can refute this. Called when `host` speaks to us, or
  * when another host says that it is alive. Does so at most once per probe interval.
  */
-export function tellIfDoubted({ state, context, effects }: Turn, host: HostId): void {
+export function tellIfDoubted({ state, context, effects }: Stepping, host: HostId): void {
   const doubted = state.table.get(host) ?? state.table.tombstones.get(host);
   if (doubted === undefined || doubted.update.status === "alive") return;
   if (context.nowMs - doubted.toldAtMs < context.config.probeIntervalMs) return;
@@ -79,9 +79,9 @@ export function tellIfDoubted({ state, context, effects }: Turn, host: HostId): 
 }
 
 /** Marks `member` as suspect, because it did not answer this host's own probe. */
-export function suspectOurselves(turn: Turn, member: Member): void {
-  const { self } = turn.state;
-  suspect(turn, member, [accusationBy(turn, member.update.record, "suspect")], {
+export function suspectOurselves(stepping: Stepping, member: Member): void {
+  const { self } = stepping.state;
+  suspect(stepping, member, [accusationBy(stepping, member.update.record, "suspect")], {
     peer: self,
     exchange: false,
   });
@@ -92,64 +92,64 @@ export function suspectOurselves(turn: Turn, member: Member): void {
  * suspicion, the fault may be on this host. In that case the member first gets one more warning, and one probe
  * timeout to answer it.
  */
-export function suspicionTimer(turn: Turn, host: HostId): void {
-  const { state, context, effects } = turn;
+export function suspicionTimer(stepping: Stepping, host: HostId): void {
+  const { state, context, effects } = stepping;
   const member = state.table.get(host);
   const suspicion = member?.suspicion;
   if (member === undefined || suspicion === undefined) return;
-  if (isCallDue(turn, suspicion)) {
+  if (isCallDue(stepping, suspicion)) {
     suspicion.called = true;
     suspicion.endsAtMs = Math.max(suspicion.endsAtMs, context.nowMs + context.config.probeTimeoutMs);
     effects.push({ type: "send", to: host, message: { type: "gossip", updates: [member.update] } });
   }
-  if (context.nowMs < suspicion.endsAtMs) setSuspicionTimer(turn, host, suspicion);
-  else bury(turn, member, accusationBy(turn, member.update.record, "dead"));
+  if (context.nowMs < suspicion.endsAtMs) setSuspicionTimer(stepping, host, suspicion);
+  else bury(stepping, member, accusationBy(stepping, member.update.record, "dead"));
 }
 
-function setSuspicionTimer(turn: Turn, host: HostId, suspicion: Suspicion): void {
-  const { config, nowMs } = turn.context;
-  const callMs = mayCall(turn, suspicion) ? config.probeTimeoutMs : 0;
-  setTimer(turn, `suspicion:${host}`, Math.max(0, suspicion.endsAtMs - callMs - nowMs));
+function setSuspicionTimer(stepping: Stepping, host: HostId, suspicion: Suspicion): void {
+  const { config, nowMs } = stepping.context;
+  const callMs = mayCall(stepping, suspicion) ? config.probeTimeoutMs : 0;
+  setTimer(stepping, `suspicion:${host}`, Math.max(0, suspicion.endsAtMs - callMs - nowMs));
 }
 
-function isCallDue(turn: Turn, suspicion: Suspicion): boolean {
-  const { config, nowMs } = turn.context;
-  return mayCall(turn, suspicion) && nowMs >= suspicion.endsAtMs - config.probeTimeoutMs;
+function isCallDue(stepping: Stepping, suspicion: Suspicion): boolean {
+  const { config, nowMs } = stepping.context;
+  return mayCall(stepping, suspicion) && nowMs >= suspicion.endsAtMs - config.probeTimeoutMs;
 }
 
-function mayCall({ context }: Turn, { called, confirmations, confirmationsMax }: Suspicion): boolean {
+function mayCall({ context }: Stepping, { called, confirmations, confirmationsMax }: Suspicion): boolean {
   return context.config.lastCall && !called && (confirmations < confirmationsMax || confirmationsMax === 0);
 }
 
 /** Forgets everything about a member that was revoked. */
-export function forget(turn: Turn, host: HostId): void {
-  const { table, queue } = turn.state;
+export function forget(stepping: Stepping, host: HostId): void {
+  const { table, queue } = stepping.state;
   const member = table.get(host);
   table.removeTombstone(host);
   queue.delete(host);
   if (member === undefined) return;
   member.suspicion = undefined;
   table.remove(member);
-  turn.effects.push({ type: "changed", host, from: member.update.status, to: undefined, by: [] });
+  stepping.effects.push({ type: "changed", host, from: member.update.status, to: undefined, by: [] });
 }
 
 /**
  * Forgets members that died long ago, but keeps the proof of their death for a while (a tombstone). Deletes old
  * tombstones.
  */
-export function reap(turn: Turn): void {
-  const { state, context } = turn;
+export function reap(stepping: Stepping): void {
+  const { state, context } = stepping;
   const { forgetAfterMs } = context.config;
   for (const member of state.table.gone.values()) {
     if (context.nowMs - member.sinceMs < forgetAfterMs) break;
-    entomb(turn, member);
+    entomb(stepping, member);
   }
   for (const [host, { untilMs }] of state.table.tombstones) {
     if (context.nowMs >= untilMs) state.table.removeTombstone(host);
   }
 }
 
-function entomb({ state, context, effects }: Turn, member: Member): void {
+function entomb({ state, context, effects }: Stepping, member: Member): void {
   const { tombstoneMs, tombstonesMax } = context.config;
   state.table.remove(member, { tombstoneUntilMs: context.nowMs + tombstoneMs, tombstonesMax });
   state.queue.delete(member.host);
@@ -160,28 +160,32 @@ function entomb({ state, context, effects }: Turn, member: Member): void {
  * Adds a host that was unknown here. If the update says that it is dead or has left, that is recorded but not passed
  * on, because other hosts know it already.
  */
-function meet(turn: Turn, update: Update, source: Source): void {
-  const { state, context } = turn;
+function meet(stepping: Stepping, update: Update, source: Source): void {
+  const { state, context } = stepping;
   const { host, incarnation } = update.record;
   const tombstone = state.table.tombstones.get(host);
   if (tombstone !== undefined && incarnation <= tombstone.update.record.incarnation) return;
-  if (!hasRoom(turn, update, source) || !verified(turn, update.record, source.peer)) return;
+  if (!hasRoom(stepping, update, source) || !verified(stepping, update.record, source.peer)) return;
   if (update.status === "dead") {
     const [accusation] = update.accusations;
-    if (accusation === undefined || !proven(turn, update.record, accusation, source.peer)) return;
+    if (accusation === undefined || !proven(stepping, update.record, accusation, source.peer)) return;
     state.table.add(update, context);
-    changed(turn, update, undefined);
+    changed(stepping, update, undefined);
     return;
   }
   const plain = bare(update);
-  makeRoom(turn);
+  makeRoom(stepping);
   const member = state.table.add(plain, context);
-  changed(turn, plain, undefined);
-  if (plain.status === "alive" && source.quiet !== true) tellOn(turn, plain);
-  if (source.quiet !== true && update.accusations.length > 0) accuse(turn, member, update, source);
+  changed(stepping, plain, undefined);
+  if (plain.status === "alive" && source.quiet !== true) tellOn(stepping, plain);
+  if (source.quiet !== true && update.accusations.length > 0) accuse(stepping, member, update, source);
 }
 
-function hasRoom({ state, context, effects }: Turn, { record, status }: Update, { peer }: Source): boolean {
+function hasRoom(
+  { state, context, effects }: Stepping,
+  { record, status }: Update,
+  { peer }: Source,
+): boolean {
   const { table } = state;
   if (table.size < context.config.membersMax) return true;
   // The table is full. An old dead entry may be dropped, but only to make room for a live member.
@@ -190,55 +194,55 @@ function hasRoom({ state, context, effects }: Turn, { record, status }: Update, 
   return false;
 }
 
-function makeRoom(turn: Turn): void {
-  const { table } = turn.state;
-  if (table.size < turn.context.config.membersMax) return;
+function makeRoom(stepping: Stepping): void {
+  const { table } = stepping.state;
+  if (table.size < stepping.context.config.membersMax) return;
   const [longestGone] = table.gone.values();
-  if (longestGone !== undefined) entomb(turn, longestGone);
+  if (longestGone !== undefined) entomb(stepping, longestGone);
 }
 
 /** Applies a newer record signed by the member. It replaces all earlier state of that member. */
-function settle(turn: Turn, member: Member, update: Update, source: Source): void {
+function settle(stepping: Stepping, member: Member, update: Update, source: Source): void {
   const before = member.update.status;
   member.suspicion = undefined;
-  member.lives = heardOf(update.record.life, member.lives, turn.context.nowMs);
-  turn.state.table.set(member, update, turn.context);
-  changed(turn, update, before);
+  member.lives = heardOf(update.record.life, member.lives, stepping.context.nowMs);
+  stepping.state.table.set(member, update, stepping.context);
+  changed(stepping, update, before);
   if (source.quiet === true) return;
-  tellOn(turn, update);
+  tellOn(stepping, update);
   // If one member is back from the dead, others may be too: a network partition may have ended, and the gossip sent
   // during it was lost. So exchange complete states soon.
-  if (before === "dead" && update.status === "alive") hastenExchange(turn);
+  if (before === "dead" && update.status === "alive") hastenExchange(stepping);
 }
 
 /**
  * Handles two different records of a member with the same version number (incarnation). All hosts keep the same one:
  * the record that says that the member has left, or else the one with the larger signature.
  */
-function contradict(turn: Turn, member: Member, record: MemberRecord, source: Source): void {
+function contradict(stepping: Stepping, member: Member, record: MemberRecord, source: Source): void {
   const { update } = member;
-  turn.effects.push({ type: "offence", peer: record.host, offence: { kind: "contradiction" } });
+  stepping.effects.push({ type: "offence", peer: record.host, offence: { kind: "contradiction" } });
   if (rank(record) < rank(update.record)) return;
   if (rank(record) === rank(update.record) && compare(record.signature, update.record.signature) < 0) return;
   if (record.state === "left") {
-    settle(turn, member, { record, status: "left", accusations: [] }, source);
+    settle(stepping, member, { record, status: "left", accusations: [] }, source);
     return;
   }
   const next = { ...update, record };
-  turn.state.table.set(member, next, turn.context);
-  changed(turn, next, next.status);
-  tellOn(turn, next);
+  stepping.state.table.set(member, next, stepping.context);
+  changed(stepping, next, next.status);
+  tellOn(stepping, next);
 }
 
-function accuse(turn: Turn, member: Member, update: Update, source: Source): void {
+function accuse(stepping: Stepping, member: Member, update: Update, source: Source): void {
   if (isGone(member.update.status)) return;
   const [first] = update.accusations;
   if (update.status === "dead" && !source.exchange) {
-    if (first !== undefined && proven(turn, member.update.record, first, source.peer))
-      bury(turn, member, first, update);
+    if (first !== undefined && proven(stepping, member.update.record, first, source.peer))
+      bury(stepping, member, first, update);
     return;
   }
-  suspect(turn, member, update.accusations, source, update);
+  suspect(stepping, member, update.accusations, source, update);
 }
 
 /**
@@ -246,13 +250,13 @@ function accuse(turn: Turn, member: Member, update: Update, source: Source): voi
  * received update, which is reused if it equals the new belief.
  */
 function suspect(
-  turn: Turn,
+  stepping: Stepping,
   member: Member,
   accusations: readonly Accusation[],
   source: Source,
   whole?: Update,
 ): void {
-  const { state, context } = turn;
+  const { state, context } = stepping;
   if (isGone(member.update.status)) return;
   const { record, status: before } = member.update;
   const suspicion = member.suspicion ?? newSuspicion(context.config, hostCount(state), context.nowMs);
@@ -261,7 +265,7 @@ function suspect(
     const isFirst = all.length === 0;
     if (!isFirst && suspicion.confirmations >= suspicion.confirmationsMax) break;
     if (all.length >= ACCUSATIONS_MAX || all.some(({ from }) => from === accusation.from)) continue;
-    if (!proven(turn, record, accusation, source.peer)) continue;
+    if (!proven(stepping, record, accusation, source.peer)) continue;
     all.push(accusation);
     if (!isFirst) confirm(suspicion);
   }
@@ -272,46 +276,46 @@ function suspect(
       : { record, status: "suspect" as const, accusations: all };
   member.suspicion = suspicion;
   state.table.set(member, next, context);
-  setSuspicionTimer(turn, member.host, suspicion);
+  setSuspicionTimer(stepping, member.host, suspicion);
   if (before === "alive") {
-    changed(turn, next, before);
-    if (source.peer !== state.self) lookOutOfTurn(turn, member.host);
+    changed(stepping, next, before);
+    if (source.peer !== state.self) lookOutOfTurn(stepping, member.host);
     // The member may be alive and only cut off from its accusers, so tell it before others believe that it is dead.
     if (source.exchange)
-      turn.effects.push({ type: "send", to: member.host, message: { type: "gossip", updates: [next] } });
+      stepping.effects.push({ type: "send", to: member.host, message: { type: "gossip", updates: [next] } });
   }
-  tellOn(turn, next);
+  tellOn(stepping, next);
 }
 
-function bury(turn: Turn, member: Member, accusation: Accusation, whole?: Update): void {
+function bury(stepping: Stepping, member: Member, accusation: Accusation, whole?: Update): void {
   const { record, status: before } = member.update;
   const update =
     whole !== undefined && isSame(whole.record, record)
       ? whole
       : { record, status: "dead" as const, accusations: [accusation] };
   member.suspicion = undefined;
-  turn.state.table.set(member, update, turn.context);
-  changed(turn, update, before);
-  tellOn(turn, update);
+  stepping.state.table.set(member, update, stepping.context);
+  changed(stepping, update, before);
+  tellOn(stepping, update);
 }
 
-function hearAboutUs(turn: Turn, update: Update, { peer, exchange }: Source): void {
-  const { state } = turn;
+function hearAboutUs(stepping: Stepping, update: Update, { peer, exchange }: Source): void {
+  const { state } = stepping;
   const { own } = state;
   if (own === undefined) return;
   if (own.record.incarnation > update.record.incarnation) {
-    if (update.accusations.length > 0 && !exchange) correct(turn, own, peer);
+    if (update.accusations.length > 0 && !exchange) correct(stepping, own, peer);
     return;
   }
   if (own.record.incarnation < update.record.incarnation || !isSame(own.record, update.record)) {
     // This daemon did not sign this record: it is from an earlier run of this host, or from a second daemon with the
     // same key.
-    if (verified(turn, update.record, peer)) outdo(turn, own.record, update.record);
+    if (verified(stepping, update.record, peer)) outdo(stepping, own.record, update.record);
     return;
   }
   if (state.phase !== "running") return;
-  const believed = update.accusations.filter((accusation) => proven(turn, own.record, accusation, peer));
-  if (believed.length > 0) refute(turn, believed, peer);
+  const believed = update.accusations.filter((accusation) => proven(stepping, own.record, accusation, peer));
+  if (believed.length > 0) refute(stepping, believed, peer);
 }
 
 /**
@@ -319,27 +323,27 @@ function hearAboutUs(turn: Turn, update: Update, { peer, exchange }: Source): vo
  * (`incarnation`). If a second daemon uses the same key, the rate is limited, or the two would outbid each other
  * without pause.
  */
-function outdo(turn: Turn, own: MemberRecord, { incarnation, life }: MemberRecord): void {
-  const { state, context, effects } = turn;
+function outdo(stepping: Stepping, own: MemberRecord, { incarnation, life }: MemberRecord): void {
+  const { state, context, effects } = stepping;
   const { nowMs, config } = context;
   state.outdoneBy = Math.max(state.outdoneBy, incarnation);
   state.lives = heardOf(life, state.lives ?? bornAs(own.life), nowMs);
   if (!areTwins(state.lives, nowMs)) {
-    raise(turn);
+    raise(stepping);
     return;
   }
   effects.push({ type: "twin" });
   if (state.unannounced !== undefined) return;
   const { name, addresses, freeBytes, domainCount } = own;
   state.unannounced = { name, addresses, freeBytes, domainCount };
-  setTimer(turn, "announce", config.announceIntervalMs);
+  setTimer(stepping, "announce", config.announceIntervalMs);
 }
 
 /**
  * Sends our record again to a peer that repeats an old accusation, because the peer has missed our answer to it. Does
  * so at most once per probe interval.
  */
-function correct({ state, context, effects }: Turn, own: Update, peer: HostId): void {
+function correct({ state, context, effects }: Stepping, own: Update, peer: HostId): void {
   const member = state.table.get(peer);
   if (member === undefined || context.nowMs - member.toldAtMs < context.config.probeIntervalMs) return;
   member.toldAtMs = context.nowMs;
@@ -360,7 +364,7 @@ function says(update: Update, record: MemberRecord, accusations: readonly Accusa
   return accusations.every(({ from }) => accusers.includes(from));
 }
 
-function lookOutOfTurn({ state, context }: Turn, host: HostId): void {
+function lookOutOfTurn({ state, context }: Stepping, host: HostId): void {
   const { looks } = state;
   if (looks.length >= LOOKS_MAX || context.random() * hostCount(state) >= context.config.secondLooks) return;
   if (!looks.includes(host)) looks.push(host);

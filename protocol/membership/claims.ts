@@ -15,7 +15,7 @@ import type {
   MemberRecord,
   Update,
 } from "./messages.ts";
-import { type MembershipState, setTimer, type Turn } from "./state.ts";
+import { type MembershipState, type Stepping, setTimer } from "./state.ts";
 import { bornAs, spokenAs } from "./twins.ts";
 import { encodeAccusation, recordBytes } from "./wire.ts";
 
@@ -23,7 +23,7 @@ import { encodeAccusation, recordBytes } from "./wire.ts";
  * Whether the member signed its own record, and the record's version number (`incarnation`, which is based on the time)
  * is not too far in the future. If not, reports `peer`.
  */
-export function verified({ context, effects }: Turn, record: MemberRecord, peer: HostId): boolean {
+export function verified({ context, effects }: Stepping, record: MemberRecord, peer: HostId): boolean {
   const { host, incarnation } = record;
   if (!context.verify(host, recordBytes(record), record.signature)) {
     effects.push({ type: "offence", peer, offence: { kind: "forged", host } });
@@ -39,7 +39,7 @@ export function verified({ context, effects }: Turn, record: MemberRecord, peer:
  * checked.
  */
 export function proven(
-  { state, context, effects }: Turn,
+  { state, context, effects }: Stepping,
   accused: MemberRecord,
   by: Accusation,
   peer: HostId,
@@ -51,7 +51,7 @@ export function proven(
 }
 
 export function accusationBy(
-  { state, context }: Turn,
+  { state, context }: Stepping,
   accused: MemberRecord,
   kind: AccusationKind,
 ): Accusation {
@@ -61,7 +61,7 @@ export function accusationBy(
 
 /** Makes and signs this host's own record. */
 export function ownUpdate(
-  { state, context }: Turn,
+  { state, context }: Stepping,
   said: HostDescription & Pick<MemberRecord, "incarnation" | "life" | "state">,
 ): Update {
   const { name, addresses, freeBytes, domainCount, incarnation, life } = said;
@@ -85,8 +85,8 @@ type Raise = { description?: HostDescription; state?: "alive" | "left" };
  * Signs a new record of this host and gossips it. Its higher version number (`incarnation`) makes it replace the old
  * one everywhere.
  */
-export function raise(turn: Turn, { description, state: next }: Raise = {}): void {
-  const { state, context } = turn;
+export function raise(stepping: Stepping, { description, state: next }: Raise = {}): void {
+  const { state, context } = stepping;
   const { own } = state;
   if (own === undefined) return;
   const higher = Math.max(own.record.incarnation, state.outdoneBy) + 1;
@@ -97,7 +97,7 @@ export function raise(turn: Turn, { description, state: next }: Raise = {}): voi
   const incarnation = isBelieved ? higher : (context.incarnationNow ?? higher);
   // No higher number is left. This cannot happen in practice, because each new record adds only one.
   if (incarnation > INCARNATION_MAX) return;
-  state.own = ownUpdate(turn, {
+  state.own = ownUpdate(stepping, {
     ...own.record,
     ...description,
     state: next ?? own.record.state,
@@ -106,7 +106,7 @@ export function raise(turn: Turn, { description, state: next }: Raise = {}): voi
   state.lives = spokenAs(own.record.life, state.lives ?? bornAs(own.record.life));
   // Accusations against this host's earlier record no longer matter.
   state.unrefuted = undefined;
-  tellOn(turn, state.own);
+  tellOn(stepping, state.own);
 }
 
 /**
@@ -115,18 +115,18 @@ export function raise(turn: Turn, { description, state: next }: Raise = {}): voi
  * others. If the peer believed this host dead, the two hosts also exchange their complete states, because each has
  * missed news.
  */
-export function refute(turn: Turn, accusations: readonly Accusation[], peer: HostId): void {
-  const { state, context, effects } = turn;
+export function refute(stepping: Stepping, accusations: readonly Accusation[], peer: HostId): void {
+  const { state, context, effects } = stepping;
   const restMs = state.refutedAtMs + context.config.refuteIntervalMs - context.nowMs;
   if (restMs > 0) {
-    if (state.unrefuted === undefined) setTimer(turn, "refute", restMs);
+    if (state.unrefuted === undefined) setTimer(stepping, "refute", restMs);
     state.unrefuted = { accusations, peer };
     return;
   }
   state.refutedAtMs = context.nowMs;
   state.unrefuted = undefined;
-  raise(turn);
-  feel(turn, 1);
+  raise(stepping);
+  feel(stepping, 1);
   const { own } = state;
   if (own === undefined) return;
   effects.push({
@@ -135,17 +135,17 @@ export function refute(turn: Turn, accusations: readonly Accusation[], peer: Hos
     by: accusations.map(({ from }) => from),
   });
   effects.push({ type: "send", to: peer, message: { type: "gossip", updates: [own] } });
-  if (accusations.some(({ kind }) => kind === "dead")) compareWith(turn, peer);
+  if (accusations.some(({ kind }) => kind === "dead")) compareWith(stepping, peer);
 }
 
 /** Answers accusations that had to wait because the last answer was too recent. */
-export function refuteTimer(turn: Turn): void {
-  const { unrefuted } = turn.state;
-  if (unrefuted !== undefined) refute(turn, unrefuted.accusations, unrefuted.peer);
+export function refuteTimer(stepping: Stepping): void {
+  const { unrefuted } = stepping.state;
+  if (unrefuted !== undefined) refute(stepping, unrefuted.accusations, unrefuted.peer);
 }
 
 /** Sends `host` a digest of this host's state. If their digests differ, they exchange full states. */
-export function compareWith({ state, effects }: Turn, host: HostId): void {
+export function compareWith({ state, effects }: Stepping, host: HostId): void {
   effects.push({ type: "send", to: host, message: { type: "compare", digest: stateDigest(state) } });
 }
 
@@ -153,16 +153,16 @@ export function compareWith({ state, effects }: Turn, host: HostId): void {
  * Makes this host compare its state with a random member's soon, within one `exchangeIntervalMs`. In a large cluster,
  * the next regular comparison may be several intervals away.
  */
-export function hastenExchange(turn: Turn): void {
-  const { state, context } = turn;
+export function hastenExchange(stepping: Stepping): void {
+  const { state, context } = stepping;
   const { exchangeIntervalMs } = context.config;
   if (state.exchangeAtMs <= context.nowMs + exchangeIntervalMs) return;
-  armExchange(turn, context.random() * exchangeIntervalMs);
+  armExchange(stepping, context.random() * exchangeIntervalMs);
 }
 
-export function armExchange(turn: Turn, afterMs: number): void {
-  turn.state.exchangeAtMs = turn.context.nowMs + afterMs;
-  setTimer(turn, "exchange", afterMs);
+export function armExchange(stepping: Stepping, afterMs: number): void {
+  stepping.state.exchangeAtMs = stepping.context.nowMs + afterMs;
+  setTimer(stepping, "exchange", afterMs);
 }
 
 export function stateDigest({ table, own }: MembershipState): Digest {
@@ -173,7 +173,7 @@ export function stateDigest({ table, own }: MembershipState): Digest {
 }
 
 /** Changes this host's own health score by `delta`; a positive `delta` makes it worse. */
-export function feel({ state, context }: Turn, delta: number): void {
+export function feel({ state, context }: Stepping, delta: number): void {
   state.awareness = Math.min(context.config.awarenessMax, Math.max(0, state.awareness + delta));
 }
 
@@ -182,20 +182,20 @@ export function scaled({ awareness }: MembershipState, timeMs: number): number {
   return timeMs * (awareness + 1);
 }
 
-export function tellOn(turn: Turn, update: Update): void {
-  turn.state.queue.add(update);
-  armGossip(turn);
+export function tellOn(stepping: Stepping, update: Update): void {
+  stepping.state.queue.add(update);
+  armGossip(stepping);
 }
 
 /** Starts the gossip timer if there are updates to send. Without any, no timer runs, so an idle cluster is silent. */
-export function armGossip(turn: Turn): void {
-  const { state, context } = turn;
+export function armGossip(stepping: Stepping): void {
+  const { state, context } = stepping;
   if (state.gossipArmed || state.queue.size === 0) return;
   state.gossipArmed = true;
-  setTimer(turn, "gossip", context.random() * context.config.gossipIntervalMs);
+  setTimer(stepping, "gossip", context.random() * context.config.gossipIntervalMs);
 }
 
-export function changed({ effects }: Turn, update: Update, from: Update["status"] | undefined): void {
+export function changed({ effects }: Stepping, update: Update, from: Update["status"] | undefined): void {
   effects.push({
     type: "changed",
     host: update.record.host,

@@ -15,33 +15,33 @@ import { believe, reap } from "./beliefs.ts";
 import { armExchange, compareWith, stateDigest } from "./claims.ts";
 import { STATE_PART_SIZE_MAX } from "./limits.ts";
 import type { Digest, HostId, MembershipMessage, Update } from "./messages.ts";
-import { hostCount, setTimer, type Turn } from "./state.ts";
+import { hostCount, type Stepping, setTimer } from "./state.ts";
 import { encodeUpdate } from "./wire.ts";
 
 /** In clusters with more hosts than this, states are exchanged more rarely, because each exchange is larger. */
 const EXCHANGE_SCALE_HOSTS = 32;
 
-export function join(turn: Turn, seeds: readonly HostId[]): void {
-  const { state, context } = turn;
+export function join(stepping: Stepping, seeds: readonly HostId[]): void {
+  const { state, context } = stepping;
   state.seeds = seeds.filter((host) => host !== state.self).slice(0, context.config.seedsMax);
-  for (const seed of state.seeds) sendState(turn, seed, { wantsAnswer: true });
+  for (const seed of state.seeds) sendState(stepping, seed, { wantsAnswer: true });
   state.joinRetryMs = context.config.joinRetryMs;
-  if (state.seeds.length > 0) setTimer(turn, "join", state.joinRetryMs);
+  if (state.seeds.length > 0) setTimer(stepping, "join", state.joinRetryMs);
 }
 
-export function joinTimer(turn: Turn): void {
-  const { state, context } = turn;
+export function joinTimer(stepping: Stepping): void {
+  const { state, context } = stepping;
   if (state.seeds.length === 0 || state.table.active.length > 0) return;
-  for (const seed of state.seeds) sendState(turn, seed, { wantsAnswer: true });
+  for (const seed of state.seeds) sendState(stepping, seed, { wantsAnswer: true });
   state.joinRetryMs = backOffMs(1, { firstMs: state.joinRetryMs, maxMs: context.config.joinRetryMaxMs });
-  setTimer(turn, "join", state.joinRetryMs);
+  setTimer(stepping, "join", state.joinRetryMs);
 }
 
-export function exchangeTimer(turn: Turn): void {
-  const { state, context } = turn;
-  armExchange(turn, exchangeIntervalMs(turn));
+export function exchangeTimer(stepping: Stepping): void {
+  const { state, context } = stepping;
+  armExchange(stepping, exchangeIntervalMs(stepping));
   const [member] = state.table.pick(1, context.random, ({ update }) => update.status === "alive");
-  if (member !== undefined) compareWith(turn, member.host);
+  if (member !== undefined) compareWith(stepping, member.host);
 }
 
 /**
@@ -49,32 +49,36 @@ export function exchangeTimer(turn: Turn): void {
  * dead, the more often a host does this: in each interval, all hosts together contact about as many members as are
  * dead. So each dead member is tried, and none is flooded.
  */
-export function reconnectTimer(turn: Turn): void {
-  const { state, context } = turn;
-  setTimer(turn, "reconnect", context.config.reconnectIntervalMs);
-  reap(turn);
+export function reconnectTimer(stepping: Stepping): void {
+  const { state, context } = stepping;
+  setTimer(stepping, "reconnect", context.config.reconnectIntervalMs);
+  reap(stepping);
   const dead = [...state.table.gone.values()].filter(({ update }) => update.status === "dead");
   if (dead.length === 0 || context.random() * hostCount(state) >= dead.length) return;
-  compareWith(turn, dead[Math.floor(context.random() * dead.length)]!.host);
+  compareWith(stepping, dead[Math.floor(context.random() * dead.length)]!.host);
 }
 
-export function compare(turn: Turn, from: HostId, digest: Digest): void {
-  const [high, low] = stateDigest(turn.state);
+export function compare(stepping: Stepping, from: HostId, digest: Digest): void {
+  const [high, low] = stateDigest(stepping.state);
   if (digest[0] === high && digest[1] === low) return;
-  if (mayAnswer(turn, from)) sendState(turn, from, { wantsAnswer: true });
+  if (mayAnswer(stepping, from)) sendState(stepping, from, { wantsAnswer: true });
 }
 
 export function receiveState(
-  turn: Turn,
+  stepping: Stepping,
   from: HostId,
   message: Extract<MembershipMessage, { type: "state" }>,
 ): void {
-  for (const update of message.updates) believe(turn, update, { peer: from, exchange: true });
-  if (message.wantsAnswer && mayAnswer(turn, from)) sendState(turn, from, { wantsAnswer: false });
+  for (const update of message.updates) believe(stepping, update, { peer: from, exchange: true });
+  if (message.wantsAnswer && mayAnswer(stepping, from)) sendState(stepping, from, { wantsAnswer: false });
 }
 
 /** Sends what this host believes of all members and itself, in parts that fit a message. */
-function sendState({ state, effects }: Turn, to: HostId, { wantsAnswer }: { wantsAnswer: boolean }): void {
+function sendState(
+  { state, effects }: Stepping,
+  to: HostId,
+  { wantsAnswer }: { wantsAnswer: boolean },
+): void {
   let part: Update[] = [];
   let size = 0;
   const add = (update: Update): void => {
@@ -96,7 +100,7 @@ function sendState({ state, effects }: Turn, to: HostId, { wantsAnswer }: { want
  * Whether to send `peer` our state now. A small request has a large answer, so each member gets at most one per
  * interval, and other hosts get none.
  */
-function mayAnswer({ state, context }: Turn, peer: HostId): boolean {
+function mayAnswer({ state, context }: Stepping, peer: HostId): boolean {
   const member = state.table.get(peer);
   if (member === undefined) return false;
   if (context.nowMs - member.answeredAtMs < context.config.answerIntervalMs) return false;
@@ -104,7 +108,7 @@ function mayAnswer({ state, context }: Turn, peer: HostId): boolean {
   return true;
 }
 
-function exchangeIntervalMs({ state, context }: Turn): number {
+function exchangeIntervalMs({ state, context }: Stepping): number {
   const { exchangeIntervalMs: intervalMs } = context.config;
   const hosts = hostCount(state);
   if (hosts <= EXCHANGE_SCALE_HOSTS) return intervalMs;

@@ -42,8 +42,8 @@ import {
   type MembershipState,
   type MembershipStep,
   type MembershipTimer,
+  type Stepping,
   setTimer,
-  type Turn,
 } from "./state.ts";
 import { UpdateQueue } from "./update-queue.ts";
 
@@ -80,10 +80,10 @@ export function step(
   event: MembershipEvent,
   context: MembershipContext,
 ): MembershipStep {
-  const turn: Turn = { state, context, effects: [] };
-  if (event.type === "start") start(turn, event);
-  else if (state.phase !== "idle") run(turn, event);
-  return [state, turn.effects];
+  const stepping: Stepping = { state, context, effects: [] };
+  if (event.type === "start") start(stepping, event);
+  else if (state.phase !== "idle") run(stepping, event);
+  return [state, stepping.effects];
 }
 
 /** All members as this host would report them, itself first. Used for display, and stored for `restore`. */
@@ -92,65 +92,65 @@ export function members({ own, table }: MembershipState): Update[] {
   return own === undefined ? others : [own, ...others];
 }
 
-function run(turn: Turn, event: Exclude<MembershipEvent, { type: "start" }>): void {
-  const { state } = turn;
+function run(stepping: Stepping, event: Exclude<MembershipEvent, { type: "start" }>): void {
+  const { state } = stepping;
   switch (event.type) {
     case "received":
-      received(turn, event.from, event.message);
+      received(stepping, event.from, event.message);
       return;
     case "timer-fired":
-      timerFired(turn, event.timer);
+      timerFired(stepping, event.timer);
       return;
     case "restore":
-      restore(turn, event.updates);
+      restore(stepping, event.updates);
       return;
     case "join":
-      join(turn, event.seeds);
+      join(stepping, event.seeds);
       return;
     case "connected":
-      compareWith(turn, event.host);
+      compareWith(stepping, event.host);
       return;
     case "unreachable":
-      if (state.phase === "running") unreachable(turn, event.host);
+      if (state.phase === "running") unreachable(stepping, event.host);
       return;
     case "announce":
-      announce(turn, event.description);
+      announce(stepping, event.description);
       return;
     case "leave":
-      leave(turn);
+      leave(stepping);
       return;
     case "remove":
-      forget(turn, event.host);
+      forget(stepping, event.host);
       return;
     default:
       impossible(event);
   }
 }
 
-function received(turn: Turn, from: HostId, message: MembershipMessage): void {
-  if (from === turn.state.self) return;
-  const sender = turn.state.table.get(from);
-  if (sender !== undefined) turn.state.table.noteContact(sender);
-  if (message.type === "state") receiveState(turn, from, message);
+function received(stepping: Stepping, from: HostId, message: MembershipMessage): void {
+  if (from === stepping.state.self) return;
+  const sender = stepping.state.table.get(from);
+  if (sender !== undefined) stepping.state.table.noteContact(sender);
+  if (message.type === "state") receiveState(stepping, from, message);
   else if ("updates" in message) {
-    for (const update of message.updates) believe(turn, update, { peer: from, exchange: false });
+    for (const update of message.updates) believe(stepping, update, { peer: from, exchange: false });
   }
-  tellIfDoubted(turn, from);
+  tellIfDoubted(stepping, from);
   switch (message.type) {
     case "ping":
-      ping(turn, from, message.sequence);
+      ping(stepping, from, message.sequence);
       return;
     case "ack":
-      ack(turn, from, message.sequence);
+      ack(stepping, from, message.sequence);
       return;
     case "ping-request":
-      pingRequest(turn, from, message);
+      pingRequest(stepping, from, message);
       return;
     case "nack":
-      nack(turn, from, message.sequence);
+      nack(stepping, from, message.sequence);
       return;
     case "compare":
-      compare(turn, from, message.digest);
+      compare(stepping, from, message.digest);
       return;
     case "gossip":
     case "state":
@@ -160,41 +160,41 @@ function received(turn: Turn, from: HostId, message: MembershipMessage): void {
   }
 }
 
-function timerFired(turn: Turn, timer: MembershipTimer): void {
-  const { state } = turn;
+function timerFired(stepping: Stepping, timer: MembershipTimer): void {
+  const { state } = stepping;
   const isRunning = state.phase === "running";
   switch (timer) {
     case "gossip":
-      gossipTimer(turn);
+      gossipTimer(stepping);
       return;
     case "leave":
-      if (state.phase === "leaving") gone(turn);
+      if (state.phase === "leaving") gone(stepping);
       return;
     case "probe":
-      if (isRunning) probeTimer(turn);
+      if (isRunning) probeTimer(stepping);
       return;
     case "probe-timeout":
-      if (isRunning) probeTimeoutTimer(turn);
+      if (isRunning) probeTimeoutTimer(stepping);
       return;
     case "exchange":
-      if (isRunning) exchangeTimer(turn);
+      if (isRunning) exchangeTimer(stepping);
       return;
     case "reconnect":
-      if (isRunning) reconnectTimer(turn);
+      if (isRunning) reconnectTimer(stepping);
       return;
     case "join":
-      if (isRunning) joinTimer(turn);
+      if (isRunning) joinTimer(stepping);
       return;
     case "refute":
-      if (isRunning) refuteTimer(turn);
+      if (isRunning) refuteTimer(stepping);
       return;
     case "announce":
-      if (isRunning) announceTimer(turn);
+      if (isRunning) announceTimer(stepping);
       return;
   }
   const [kind, subject] = cut(timer);
-  if (kind === "relay") relayTimer(turn, Number(subject));
-  else if (isRunning) suspicionTimer(turn, subject);
+  if (kind === "relay") relayTimer(stepping, Number(subject));
+  else if (isRunning) suspicionTimer(stepping, subject);
 }
 
 /**
@@ -202,15 +202,15 @@ function timerFired(turn: Turn, timer: MembershipTimer): void {
  * not all send at once.
  */
 function start(
-  turn: Turn,
+  stepping: Stepping,
   { incarnation, life, description }: Extract<MembershipEvent, { type: "start" }>,
 ): void {
-  const { state, context } = turn;
+  const { state, context } = stepping;
   assert(state.phase === "idle", "membership is started once");
   const { config, random } = context;
   const former = state.own?.record.incarnation ?? -1;
   state.phase = "running";
-  state.own = ownUpdate(turn, {
+  state.own = ownUpdate(stepping, {
     ...description,
     incarnation: Math.max(incarnation, former + 1),
     life,
@@ -219,74 +219,74 @@ function start(
   state.announcedAtMs = context.nowMs;
   state.queue.add(state.own);
   state.gossipArmed = false;
-  armGossip(turn);
-  setTimer(turn, "probe", random() * config.probeIntervalMs);
-  armExchange(turn, random() * config.exchangeIntervalMs);
-  setTimer(turn, "reconnect", random() * config.reconnectIntervalMs);
+  armGossip(stepping);
+  setTimer(stepping, "probe", random() * config.probeIntervalMs);
+  armExchange(stepping, random() * config.exchangeIntervalMs);
+  setTimer(stepping, "reconnect", random() * config.reconnectIntervalMs);
 }
 
-function restore(turn: Turn, updates: readonly Update[]): void {
-  const { self } = turn.state;
+function restore(stepping: Stepping, updates: readonly Update[]): void {
+  const { self } = stepping.state;
   for (const update of updates) {
-    if (update.record.host !== self) believe(turn, update, { peer: "", exchange: true, quiet: true });
+    if (update.record.host !== self) believe(stepping, update, { peer: "", exchange: true, quiet: true });
   }
 }
 
-function announce(turn: Turn, description: HostDescription): void {
-  const { state, context } = turn;
+function announce(stepping: Stepping, description: HostDescription): void {
+  const { state, context } = stepping;
   if (state.phase !== "running") return;
   const restMs = state.announcedAtMs + context.config.announceIntervalMs - context.nowMs;
   if (restMs <= 0) {
     state.announcedAtMs = context.nowMs;
-    raise(turn, { description });
+    raise(stepping, { description });
     return;
   }
-  if (state.unannounced === undefined) setTimer(turn, "announce", restMs);
+  if (state.unannounced === undefined) setTimer(stepping, "announce", restMs);
   state.unannounced = description;
 }
 
-function announceTimer(turn: Turn): void {
-  const description = turn.state.unannounced;
-  turn.state.unannounced = undefined;
-  if (description !== undefined) announce(turn, description);
+function announceTimer(stepping: Stepping): void {
+  const description = stepping.state.unannounced;
+  stepping.state.unannounced = undefined;
+  if (description !== undefined) announce(stepping, description);
 }
 
 /** Announces that this host leaves, and waits until the announcement was sent often enough to reach all members. */
-function leave(turn: Turn): void {
-  const { state, context } = turn;
+function leave(stepping: Stepping): void {
+  const { state, context } = stepping;
   if (state.phase !== "running") return;
   state.phase = "leaving";
   state.probe = undefined;
-  raise(turn, { state: "left" });
+  raise(stepping, { state: "left" });
   if (state.table.active.length === 0) {
-    gone(turn);
+    gone(stepping);
     return;
   }
-  setTimer(turn, "leave", context.config.leaveTimeoutMs);
+  setTimer(stepping, "leave", context.config.leaveTimeoutMs);
 }
 
-function gone(turn: Turn): void {
-  turn.state.phase = "idle";
-  turn.effects.push({ type: "left" });
+function gone(stepping: Stepping): void {
+  stepping.state.phase = "idle";
+  stepping.effects.push({ type: "left" });
 }
 
-function gossipTimer(turn: Turn): void {
-  const { state, context, effects } = turn;
+function gossipTimer(stepping: Stepping): void {
+  const { state, context, effects } = stepping;
   const { config, nowMs, random } = context;
   state.gossipArmed = false;
   const targets = state.table.pickForGossip(config.gossipHosts, random, nowMs - config.gossipToTheDeadMs);
   for (const { host } of targets) {
-    const updates = piggyback(turn);
+    const updates = piggyback(stepping);
     if (updates.length > 0) effects.push({ type: "send", to: host, message: { type: "gossip", updates } });
   }
   if (state.phase === "leaving" && state.own !== undefined && !state.queue.has(state.own)) {
-    gone(turn);
+    gone(stepping);
     return;
   }
   // If there is no member to send to, the updates wait until there is one.
   if (state.queue.size === 0 || targets.length === 0) return;
   state.gossipArmed = true;
-  setTimer(turn, "gossip", config.gossipIntervalMs);
+  setTimer(stepping, "gossip", config.gossipIntervalMs);
 }
 
 function cut(timer: `relay:${number}` | `suspicion:${HostId}`): [kind: string, subject: string] {

@@ -19,65 +19,69 @@ import { feel, scaled } from "./claims.ts";
 import { SEQUENCE_MAX } from "./limits.ts";
 import { isGone, type Member } from "./member-table.ts";
 import type { HostId, Update } from "./messages.ts";
-import { hostCount, type Probe, setTimer, type Turn } from "./state.ts";
+import { hostCount, type Probe, type Stepping, setTimer } from "./state.ts";
 import { retransmitLimit } from "./update-queue.ts";
 
 /** Most probes that this host makes at a time on behalf of one other host. An honest host asks for one at a time. */
 const RELAYS_OF_ONE_MAX = 8;
 
-export function probeTimer(turn: Turn): void {
-  const { state, context } = turn;
-  judge(turn);
-  setTimer(turn, "probe", scaled(state, context.config.probeIntervalMs));
-  const target = nextLook(turn) ?? state.table.nextToProbe();
-  if (target !== undefined) begin(turn, target);
+export function probeTimer(stepping: Stepping): void {
+  const { state, context } = stepping;
+  judge(stepping);
+  setTimer(stepping, "probe", scaled(state, context.config.probeIntervalMs));
+  const target = nextLook(stepping) ?? state.table.nextToProbe();
+  if (target !== undefined) begin(stepping, target);
 }
 
 /** The probed member did not answer in time. Asks other hosts to probe it too. */
-export function probeTimeoutTimer(turn: Turn): void {
-  const { state, context } = turn;
+export function probeTimeoutTimer(stepping: Stepping): void {
+  const { state, context } = stepping;
   const { probe } = state;
   if (probe === undefined || probe.indirect || probe.answered) return;
   const restMs = probe.sentAtMs + probe.timeoutMs - context.nowMs;
-  if (restMs > 0) setTimer(turn, "probe-timeout", restMs);
-  else askOthers(turn, probe);
+  if (restMs > 0) setTimer(stepping, "probe-timeout", restMs);
+  else askOthers(stepping, probe);
 }
 
-export function unreachable(turn: Turn, host: HostId): void {
-  const { state, context } = turn;
+export function unreachable(stepping: Stepping, host: HostId): void {
+  const { state, context } = stepping;
   const member = state.table.get(host);
   if (member === undefined || isGone(member.update.status)) return;
   const { probe } = state;
   const isOpen = probe !== undefined && !probe.answered;
   if (isOpen && probe.target === member) {
-    if (!probe.indirect) askOthers(turn, probe);
+    if (!probe.indirect) askOthers(stepping, probe);
   } else if (isOpen) {
     if (!state.looks.includes(host)) state.looks.unshift(host);
   } else {
-    begin(turn, member);
-    setTimer(turn, "probe", scaled(state, context.config.probeIntervalMs));
+    begin(stepping, member);
+    setTimer(stepping, "probe", scaled(state, context.config.probeIntervalMs));
   }
 }
 
-export function ping(turn: Turn, from: HostId, sequence: number): void {
-  turn.effects.push({ type: "send", to: from, message: { type: "ack", sequence, updates: piggyback(turn) } });
+export function ping(stepping: Stepping, from: HostId, sequence: number): void {
+  stepping.effects.push({
+    type: "send",
+    to: from,
+    message: { type: "ack", sequence, updates: piggyback(stepping) },
+  });
 }
 
-export function ack(turn: Turn, from: HostId, sequence: number): void {
-  const { state, context, effects } = turn;
+export function ack(stepping: Stepping, from: HostId, sequence: number): void {
+  const { state, context, effects } = stepping;
   const { probe } = state;
   if (probe?.sequence === sequence && !probe.answered) {
     const isDirect = from === probe.target.host;
     if (!isDirect && !probe.helpers.has(from)) return;
     probe.answered = true;
-    feel(turn, -1);
+    feel(stepping, -1);
     if (isDirect) probe.target.rttMs = context.nowMs - probe.sentAtMs;
     return;
   }
   const relay = state.relays.get(sequence);
   if (relay?.target !== from) return;
   state.relays.delete(sequence);
-  const message = { type: "ack" as const, sequence: relay.sequence, updates: piggyback(turn) };
+  const message = { type: "ack" as const, sequence: relay.sequence, updates: piggyback(stepping) };
   effects.push({ type: "send", to: relay.asker, message });
 }
 
@@ -85,16 +89,20 @@ export function ack(turn: Turn, from: HostId, sequence: number): void {
  * Notes that another host, which we asked to probe the member, got no answer either. This shows that our own link to
  * that host works.
  */
-export function nack({ state }: Turn, from: HostId, sequence: number): void {
+export function nack({ state }: Stepping, from: HostId, sequence: number): void {
   const { probe } = state;
   if (probe?.sequence === sequence && probe.helpers.has(from)) probe.helpers.set(from, true);
 }
 
-export function pingRequest(turn: Turn, from: HostId, request: { sequence: number; target: HostId }): void {
-  const { state, context, effects } = turn;
+export function pingRequest(
+  stepping: Stepping,
+  from: HostId,
+  request: { sequence: number; target: HostId },
+): void {
+  const { state, context, effects } = stepping;
   const { sequence, target } = request;
   if (target === state.self) {
-    ping(turn, from, sequence);
+    ping(stepping, from, sequence);
     return;
   }
   if (state.relays.size >= context.config.relaysMax) return;
@@ -105,17 +113,17 @@ export function pingRequest(turn: Turn, from: HostId, request: { sequence: numbe
     effects.push({ type: "send", to: from, message: { type: "nack", sequence } });
     return;
   }
-  const relayed = nextSequence(turn);
+  const relayed = nextSequence(stepping);
   state.relays.set(relayed, { asker: from, sequence, target });
   effects.push({
     type: "send",
     to: target,
-    message: { type: "ping", sequence: relayed, updates: piggyback(turn) },
+    message: { type: "ping", sequence: relayed, updates: piggyback(stepping) },
   });
-  setTimer(turn, `relay:${relayed}`, context.config.nackAfterMs);
+  setTimer(stepping, `relay:${relayed}`, context.config.nackAfterMs);
 }
 
-export function relayTimer({ state, effects }: Turn, sequence: number): void {
+export function relayTimer({ state, effects }: Stepping, sequence: number): void {
   const relay = state.relays.get(sequence);
   if (relay === undefined) return;
   state.relays.delete(sequence);
@@ -123,7 +131,7 @@ export function relayTimer({ state, effects }: Turn, sequence: number): void {
 }
 
 /** Returns gossip that waits to be sent, so that the caller can add it to another message. */
-export function piggyback({ state, context }: Turn): Update[] {
+export function piggyback({ state, context }: Stepping): Update[] {
   const { updatesSizeMax, retransmitMult } = context.config;
   return state.queue.take({
     sizeMax: updatesSizeMax,
@@ -131,11 +139,11 @@ export function piggyback({ state, context }: Turn): Update[] {
   });
 }
 
-function begin(turn: Turn, target: Member): void {
-  const { state, context, effects } = turn;
+function begin(stepping: Stepping, target: Member): void {
+  const { state, context, effects } = stepping;
   const { update } = target;
   const probe: Probe = {
-    sequence: nextSequence(turn),
+    sequence: nextSequence(stepping),
     target,
     incarnation: update.record.incarnation,
     sentAtMs: context.nowMs,
@@ -146,7 +154,7 @@ function begin(turn: Turn, target: Member): void {
   };
   state.probe = probe;
   state.table.noteContact(target);
-  const updates = piggyback(turn);
+  const updates = piggyback(stepping);
   // A suspected member may be alive. Tell the member about the suspicion with this ping, so that the member can
   // refute the suspicion (Lifeguard's buddy system).
   if (context.config.buddy && update.status === "suspect" && !updates.includes(update))
@@ -156,11 +164,11 @@ function begin(turn: Turn, target: Member): void {
     to: target.host,
     message: { type: "ping", sequence: probe.sequence, updates },
   });
-  setTimer(turn, "probe-timeout", probe.timeoutMs);
+  setTimer(stepping, "probe-timeout", probe.timeoutMs);
 }
 
-function askOthers(turn: Turn, probe: Probe): void {
-  const { state, context, effects } = turn;
+function askOthers(stepping: Stepping, probe: Probe): void {
+  const { state, context, effects } = stepping;
   const { host } = probe.target;
   probe.indirect = true;
   const helpers = state.table.pick(context.config.indirectProbes, context.random, (member) => {
@@ -168,7 +176,7 @@ function askOthers(turn: Turn, probe: Probe): void {
   });
   for (const helper of helpers) {
     probe.helpers.set(helper.host, false);
-    const updates = piggyback(turn);
+    const updates = piggyback(stepping);
     const message = { type: "ping-request" as const, sequence: probe.sequence, target: host, updates };
     effects.push({ type: "send", to: helper.host, message });
   }
@@ -178,23 +186,23 @@ function askOthers(turn: Turn, probe: Probe): void {
  * Ends the current probe at the end of its interval. If neither this host nor its helpers got an answer, the member
  * becomes suspect.
  */
-function judge(turn: Turn): void {
-  const { state } = turn;
+function judge(stepping: Stepping): void {
+  const { state } = stepping;
   const { probe } = state;
   state.probe = undefined;
   if (probe === undefined || probe.answered) return;
   const { helpers, target, incarnation } = probe;
   let silent = 0;
   for (const answered of helpers.values()) if (!answered) silent += 1;
-  feel(turn, helpers.size > 0 ? silent : 1);
+  feel(stepping, helpers.size > 0 ? silent : 1);
   const { update } = target;
   // Suspect the member only if nothing has changed since the probe began. The member may have refuted an accusation
   // with a newer record, left, or been forgotten.
   const isSame = state.table.get(target.host) === target && update.record.incarnation === incarnation;
-  if (isSame && !isGone(update.status)) suspectOurselves(turn, target);
+  if (isSame && !isGone(update.status)) suspectOurselves(stepping, target);
 }
 
-function nextLook({ state }: Turn): Member | undefined {
+function nextLook({ state }: Stepping): Member | undefined {
   for (let host = state.looks.shift(); host !== undefined; host = state.looks.shift()) {
     const member = state.table.get(host);
     if (member !== undefined && !isGone(member.update.status)) return member;
@@ -202,7 +210,7 @@ function nextLook({ state }: Turn): Member | undefined {
   return undefined;
 }
 
-function nextSequence({ state }: Turn): number {
+function nextSequence({ state }: Stepping): number {
   state.sequence = state.sequence >= SEQUENCE_MAX ? 1 : state.sequence + 1;
   return state.sequence;
 }

@@ -187,13 +187,13 @@ export type MembershipState = {
 export type MembershipStep = readonly [MembershipState, readonly MembershipEffect[]];
 
 /** One call of `step` in progress. It is passed to the helper functions, which add effects. */
-export type Turn = {
+export type Stepping = {
   readonly state: MembershipState;
   readonly context: MembershipContext;
   readonly effects: MembershipEffect[];
 };
 
-export function setTimer({ effects }: Turn, timer: MembershipTimer, afterMs: number): void {
+export function setTimer({ effects }: Stepping, timer: MembershipTimer, afterMs: number): void {
   effects.push({ type: "set-timer", timer, afterMs });
 }
 

@@ -17,7 +17,7 @@ import { assert } from "../../protocol/errors.ts";
 import { BLOCK_SIZE_BYTES, type BlockRun, byteRangeOf } from "../../protocol/units.ts";
 import { StorageError, storageErrorOf } from "../errors.ts";
 import { openFile } from "../files/byte-file.ts";
-import { allDone } from "../turns.ts";
+import { allDone } from "../queues.ts";
 import { BlockRangeLocks } from "./block-range-locks.ts";
 import { type BlockStore, blocksTouched, type Completion, checkRange, type Extent } from "./block-store.ts";
 import { FileBlockStore } from "./file-block-store.ts";

@@ -20,7 +20,7 @@ import { fileIdOf } from "../files/held-file.ts";
 import { FALLOC_PUNCH_HOLE, FALLOC_ZERO_RANGE, linuxCalls, SystemCallError } from "../files/linux.ts";
 import { sizeOfDescriptor } from "../files/path-size.ts";
 import { SharedSync } from "../files/shared-sync.ts";
-import { Turns } from "../turns.ts";
+import { SerialQueue } from "../queues.ts";
 import { type BlockStore, type Completion, checkRange } from "./block-store.ts";
 import { isForThread } from "./bulk-buffers.ts";
 import { BulkReader, LONG_BYTES, type OpenFile, readFullyLater } from "./bulk-reader.ts";
@@ -66,7 +66,7 @@ export abstract class FdBlockStore implements BlockStore {
   #syncFailure: StorageError | undefined;
   readonly #sync = new SharedSync(() => this.#fdatasync());
   /** Serialises long writes: the file system locks the file for each, so other threads would only spin. */
-  readonly #threadWrites = new Turns();
+  readonly #threadWrites = new SerialQueue();
   readonly #threadReads = new ReadOrder();
   /** See `#readingFd`. */
   #secondFd: Promise<number | undefined> | undefined;

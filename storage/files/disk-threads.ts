@@ -7,7 +7,7 @@
  */
 
 import { fstatSync, statSync } from "node:fs";
-import { Lanes } from "../turns.ts";
+import { Semaphore } from "../queues.ts";
 
 /** Gives the data process a large pool. Each arena of `malloc` keeps freed memory, so the threads share one. */
 export const DATA_THREADS_ENVIRONMENT = { UV_THREADPOOL_SIZE: "64", MALLOC_ARENA_MAX: "1" } as const;
@@ -62,7 +62,7 @@ export function threadsOfOpen(fd: number): DiskThreads {
 }
 
 export class DiskThreads {
-  readonly #bulk = new Lanes(BULK_THREADS);
+  readonly #bulk = new Semaphore(BULK_THREADS);
   readonly #waiting: (() => void)[] = [];
   /** The writes that have a thread, the oldest first. */
   readonly #writes = new Set<{ beganAtMs: number }>();

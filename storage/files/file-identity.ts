@@ -13,7 +13,7 @@ import { closeSync, constants, openSync, statSync } from "node:fs";
 import { type FileHandle, open, readFile, stat } from "node:fs/promises";
 import { BLOCK_SIZE_BYTES, blockCountOf } from "../../protocol/units.ts";
 import { errnoOf, isUnreadable, StorageError, storageErrorOf } from "../errors.ts";
-import { allDone } from "../turns.ts";
+import { allDone } from "../queues.ts";
 import { currentBootId } from "./boot-id.ts";
 import { deviceNumberOf, listSysfs, readSysfs, sectorsTaken, sysfsOfNumber } from "./device-number.ts";
 import { diskIdOf } from "./disk-id.ts";

@@ -5,13 +5,13 @@
 
 import { readFile } from "node:fs/promises";
 import { dirname } from "node:path";
-import { Lanes } from "../turns.ts";
+import { Semaphore } from "../queues.ts";
 
 const TABLE_VALID_MS = 1_000;
 
 export class FirstQuestions {
   readonly #threadsEach: number;
-  readonly #places = new Map<string, { lanes: Lanes; users: number }>();
+  readonly #places = new Map<string, { slots: Semaphore; users: number }>();
   #table: { folders: Promise<string[]>; atMs: number } | undefined;
 
   constructor(threadsEach: number) {
@@ -21,11 +21,11 @@ export class FirstQuestions {
   async run<Result>(path: string, ask: () => Promise<Result>): Promise<Result> {
     // On the root file system, a folder may be a symbolic link to a file server.
     const key = (await this.#mountPoints()).find((folder) => path.startsWith(`${folder}/`)) ?? dirname(path);
-    const place = this.#places.get(key) ?? { lanes: new Lanes(this.#threadsEach), users: 0 };
+    const place = this.#places.get(key) ?? { slots: new Semaphore(this.#threadsEach), users: 0 };
     this.#places.set(key, place);
     place.users++;
     try {
-      return await place.lanes.run(ask);
+      return await place.slots.run(ask);
     } finally {
       if (--place.users === 0) this.#places.delete(key);
     }

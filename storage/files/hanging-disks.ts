@@ -6,7 +6,7 @@
 import { type BigIntStats, constants, statSync } from "node:fs";
 import { open, stat, statfs } from "node:fs/promises";
 import { BLOCK_SIZE_BYTES } from "../../protocol/units.ts";
-import { Lanes } from "../turns.ts";
+import { Semaphore } from "../queues.ts";
 import { alignedBuffer } from "./aligned-buffer.ts";
 import { type DiskThreads, setHome, threadsOf } from "./disk-threads.ts";
 import { FirstQuestions } from "./first-questions.ts";
@@ -19,14 +19,14 @@ const TICK_MS = 100;
 const lastStats = new Map<string, BigIntStats>();
 /** The calls in progress: by their disk, or by their path if that has never answered. */
 const calls = new Map<DiskThreads | string, Set<Call>>();
-let watch: { threads: Lanes; first: FirstQuestions; patienceMs: number } | undefined;
+let watch: { threads: Semaphore; first: FirstQuestions; patienceMs: number } | undefined;
 let endedCalls = 0;
 
 /** Call this when a process of the daemon starts. Without it, no disk counts as hanging, and callers just wait. */
 export function watchDisks(options: { home: string; threads: number; patienceMs?: number }): void {
   setHome(options.home);
   const { threads, patienceMs = HANGS_AFTER_MS } = options;
-  watch = { threads: new Lanes(threads), first: new FirstQuestions(Math.ceil(threads / 4)), patienceMs };
+  watch = { threads: new Semaphore(threads), first: new FirstQuestions(Math.ceil(threads / 4)), patienceMs };
 }
 
 /**

@@ -6,7 +6,7 @@
 import { randomFillSync } from "node:crypto";
 import { open, rename, rm, stat, statfs } from "node:fs/promises";
 import { basename, dirname, join } from "node:path";
-import { Turns } from "../turns.ts";
+import { SerialQueue } from "../queues.ts";
 import { linuxCalls } from "./linux.ts";
 import { unlessMissing } from "./missing.ts";
 
@@ -34,7 +34,7 @@ export class SpaceReserve implements Reserve {
   readonly #folder: string;
   readonly #file: string;
   /** Operations run one at a time. */
-  readonly #turns = new Turns();
+  readonly #queue = new SerialQueue();
   #timer: NodeJS.Timeout | undefined;
 
   /**
@@ -53,16 +53,16 @@ export class SpaceReserve implements Reserve {
   }
 
   free(): Promise<void> {
-    return this.#turns.run(async () => rm(await this.#path(), { force: true }));
+    return this.#queue.run(async () => rm(await this.#path(), { force: true }));
   }
 
   renew(): Promise<void> {
-    return this.#turns.run(() => this.#renew()).catch(() => undefined);
+    return this.#queue.run(() => this.#renew()).catch(() => undefined);
   }
 
   async close(): Promise<void> {
     clearInterval(this.#timer);
-    await this.#turns.idle();
+    await this.#queue.idle();
   }
 
   /**

@@ -39,7 +39,7 @@ import { BlockWaits } from "../blocks/block-waits.ts";
 import { withMissing } from "../blocks/missing-extents.ts";
 import { StorageError } from "../errors.ts";
 import { SharedSync } from "../files/shared-sync.ts";
-import { allDone } from "../turns.ts";
+import { allDone } from "../queues.ts";
 import type { PresenceLog } from "./presence-log.ts";
 
 export type MissingBlockStoreDeps = {

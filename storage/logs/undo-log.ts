@@ -28,10 +28,10 @@ import { readAround } from "../blocks/unreadable.ts";
 import { type KnownRun, knownZeroes, zeroParts } from "../blocks/zero-parts.ts";
 import { isUnreadable, StorageError } from "../errors.ts";
 import { type ByteFile, FdByteFile, syncDirectoryOf } from "../files/byte-file.ts";
+import { SerialQueue } from "../queues.ts";
 import { crc32, SUM_MIN, SUM_UNKNOWN } from "../sums/block-sum.ts";
 import type { SumFile } from "../sums/sum-file.ts";
 import { SummedStore } from "../sums/summed-store.ts";
-import { Turns } from "../turns.ts";
 import { UndoIndex } from "./undo-index.ts";
 import {
   encodeUndoHeader,
@@ -88,7 +88,7 @@ export class UndoLog implements OldContents, UndoSegment {
   /** The batch to which blocks can still be added. */
   #open: Batch | undefined;
   /** Operations on the file run one at a time. */
-  readonly #turns = new Turns();
+  readonly #queue = new SerialQueue();
 
   private constructor(file: UndoFile, blockCount: number) {
     this.#file = file;
@@ -162,7 +162,7 @@ export class UndoLog implements OldContents, UndoSegment {
   /** Checks every record. Throws `STORAGE_CORRUPT` if one is damaged, or if the log has fewer than `blocksMin` blocks. */
   async verify(blocksMin: number): Promise<void> {
     this.refuseFewer(blocksMin);
-    await this.#turns.run(async () => {
+    await this.#queue.run(async () => {
       for (const start of this.#starts) await this.#recordAt(start);
     });
   }
@@ -227,7 +227,7 @@ export class UndoLog implements OldContents, UndoSegment {
    */
   async rollBack(store: BlockStore, onForget?: () => void): Promise<void> {
     this.#checkNoWrites();
-    await this.#turns.run(async () => {
+    await this.#queue.run(async () => {
       const restored = new BlockBitmap(this.#saved.blockCount);
       for (let index = this.#starts.length - 1; index >= 0; index--) {
         const start = this.#starts[index]!;
@@ -257,7 +257,7 @@ export class UndoLog implements OldContents, UndoSegment {
    */
   async clear(): Promise<void> {
     this.#checkNoWrites();
-    await this.#turns.run(async () => {
+    await this.#queue.run(async () => {
       this.#saved.clear();
       this.#starts.length = 0;
       this.#index = new UndoIndex();
@@ -269,7 +269,7 @@ export class UndoLog implements OldContents, UndoSegment {
 
   /** Closes the file and keeps it. */
   async close(): Promise<void> {
-    await this.#turns.idle();
+    await this.#queue.idle();
     await this.#file.close();
   }
 
@@ -290,7 +290,7 @@ export class UndoLog implements OldContents, UndoSegment {
 
   #newBatch(store: OldSource): Batch {
     const runs: KnownRun[] = [];
-    const saved = this.#turns.run(() => {
+    const saved = this.#queue.run(() => {
       if (this.#open === batch) this.#open = undefined;
       return this.#append(store, runs);
     });

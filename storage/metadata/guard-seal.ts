@@ -11,7 +11,7 @@ import { createHash, randomUUID } from "node:crypto";
 import { open, readdir, rm, stat } from "node:fs/promises";
 import { basename, dirname, join } from "node:path";
 import { z } from "zod";
-import { Turns } from "../turns.ts";
+import { SerialQueue } from "../queues.ts";
 import type { KeyValueStore, StoredEntry, WriteOperation } from "./key-value-store.ts";
 import { prefixOf } from "./keyspaces.ts";
 import { invalidRecordOf, RecordSpace } from "./record-space.ts";
@@ -35,7 +35,7 @@ export class GuardSeal {
   readonly #folder: string;
   readonly #prefix: string;
   #waiting: { operations: WriteOperation[]; written: Promise<void> } | undefined;
-  readonly #turns = new Turns();
+  readonly #queue = new SerialQueue();
 
   constructor(store: KeyValueStore, journalFolder: string) {
     this.#store = store;
@@ -65,7 +65,7 @@ export class GuardSeal {
   write(changes: readonly WriteOperation[]): Promise<void> {
     if (this.#waiting === undefined) {
       const operations: WriteOperation[] = [];
-      const written = this.#turns.run(() => {
+      const written = this.#queue.run(() => {
         this.#waiting = undefined;
         return this.#write(operations);
       });

@@ -8,7 +8,7 @@
 
 import { setTimeout as wait } from "node:timers/promises";
 import { hasSpace, NO_RESERVE, type Reserve } from "../files/space-reserve.ts";
-import { Turns } from "../turns.ts";
+import { SerialQueue } from "../queues.ts";
 import type { Durability, KeyValueStore, Scan, StoredEntry, WriteOperation } from "./key-value-store.ts";
 import {
   bytesDroppedAtOpen,
@@ -48,7 +48,7 @@ export class LevelStore implements KeyValueStore {
   readonly #folder: string;
   readonly #reserve: Reserve;
   #database: Database;
-  readonly #turns = new Turns();
+  readonly #queue = new SerialQueue();
   readonly #waiting: Waiting[] = [];
   #writing: Promise<void> | undefined;
   /**
@@ -137,11 +137,11 @@ export class LevelStore implements KeyValueStore {
   }
 
   exclusive<T>(work: () => Promise<T>): Promise<T> {
-    return this.#turns.run(work);
+    return this.#queue.run(work);
   }
 
   async close(): Promise<void> {
-    await this.#turns.idle();
+    await this.#queue.idle();
     this.#isClosed = true;
     this.writes += 1;
     await this.#writing;

@@ -4,7 +4,7 @@
  */
 
 import { Groups } from "../../protocol/groups.ts";
-import { Turns } from "../turns.ts";
+import { SerialQueue } from "../queues.ts";
 import type { KeyValueStore } from "./key-value-store.ts";
 import type { StaleKeys } from "./written-keys.ts";
 
@@ -15,7 +15,7 @@ export class RecordCache<T> {
   readonly #store: KeyValueStore;
   readonly #prefix: string;
   readonly #decode: (key: string, value: Uint8Array) => T;
-  readonly #turns = new Turns();
+  readonly #queue = new SerialQueue();
   readonly #records = new Map<string, T>();
   readonly #indexes = new Map<IndexBy<T>, Groups<string>>();
   #stale: StaleKeys | undefined;
@@ -51,7 +51,7 @@ export class RecordCache<T> {
   }
 
   #read<Answer>(answer: () => Answer): Promise<Answer> {
-    return this.#turns.run(async () => {
+    return this.#queue.run(async () => {
       this.#stale ??= this.#store.written.follow(this.#prefix);
       const [keys, wasLoaded] = [this.#stale.take(), this.#isLoaded];
       // If the reading fails, the next call loads all records again.

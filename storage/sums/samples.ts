@@ -12,7 +12,7 @@ import { errnoOf } from "../errors.ts";
 import { alignedBuffer } from "../files/aligned-buffer.ts";
 import { linuxCalls } from "../files/linux.ts";
 import { sizeOfPath } from "../files/path-size.ts";
-import { allDone } from "../turns.ts";
+import { allDone } from "../queues.ts";
 import { SUM_UNKNOWN, SUM_ZERO, sumOf } from "./block-sum.ts";
 
 /** At most this many blocks with data are sampled, and as many empty ones. */

@@ -16,7 +16,7 @@ import { assert } from "../../protocol/errors.ts";
 import { type BlockIndex, type BlockRun, blockCountOf } from "../../protocol/units.ts";
 import { runsIn } from "../blocks/replaced-blocks.ts";
 import { fdatasyncLater, openFile, readFully, syncDirectoryOf, writeFully } from "../files/byte-file.ts";
-import { Turns } from "../turns.ts";
+import { SerialQueue } from "../queues.ts";
 import { encodeSums, SUM_MIN, SUM_UNKNOWN, SUM_ZERO } from "./block-sum.ts";
 import { decodePage, encodePage, PAGE_BYTES, PAGE_SUMS } from "./sum-page.ts";
 import { bitmapOfText, blocksOfSeal, OPTIONAL_SETS, type SumSeal, textOfBitmap } from "./sum-seal.ts";
@@ -49,7 +49,7 @@ export class SumFile {
   readonly #stored: BlockBitmap;
   /** The cached pages by number, oldest first. */
   readonly #pages = new Map<number, Page>();
-  readonly #syncs = new Turns();
+  readonly #syncs = new SerialQueue();
   #sizeBytes: number;
   #fd: number | undefined;
   #isSynced = true;

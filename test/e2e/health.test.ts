@@ -3,7 +3,7 @@
 import { mkdir, rm, writeFile } from "node:fs/promises";
 import { join } from "node:path";
 import { afterAll, beforeAll, expect, test } from "vitest";
-import type { Want } from "../../node/contract/api.ts";
+import type { StatusProblem } from "../../node/contract/api.ts";
 import { Cluster } from "../../testnet/harness/cluster.ts";
 import { createDomain, installNotify, refusal, sendPoints, sojourn, sojournJson } from "./hosts.ts";
 
@@ -48,7 +48,7 @@ test("of five hosts, a killed one gives one message within 30 s, and its return 
 
 test("a host without the VM or its replica reports a failed migration, and a replica whose points fail", async () => {
   const [alpha, beta, gamma] = [cluster.host("alpha"), cluster.host("beta"), cluster.host("gamma")];
-  const problems = async (wanted: string): Promise<Want[]> =>
+  const problems = async (wanted: string): Promise<StatusProblem[]> =>
     (await gamma.call("status", {})).wants.filter(({ code }) => code === wanted);
   await createDomain(alpha, "web");
   await sojournJson(alpha, "protect", "web", "--on", "beta", "--every", "10s", "--failover");

@@ -4,13 +4,13 @@ import { execFileSync, spawnSync } from "node:child_process";
 import { copyFileSync, readFileSync } from "node:fs";
 import { join } from "node:path";
 import { describe, expect, test } from "vitest";
-import { guardingOf } from "../../node/hypervisors/qemu/sandbox.ts";
+import { sandboxingOf } from "../../node/hypervisors/qemu/sandbox.ts";
 import type { ClusterHost } from "../../testnet/harness/cluster.ts";
 import { until } from "../../testnet/harness/waiting.ts";
 import { QEMU_EXECUTABLE } from "../node/hypervisors/qemu/sector-guest.ts";
 import { CAN_RUN_QEMU, SectorStage } from "./sector-stage.ts";
 
-const lacks = CAN_RUN_QEMU ? (await guardingOf({ executable: QEMU_EXECUTABLE! })).lacks : "QEMU";
+const lacks = CAN_RUN_QEMU ? (await sandboxingOf({ executable: QEMU_EXECUTABLE! })).lacks : "QEMU";
 const hasLoopDevices = spawnSync("losetup", ["--find"]).status === 0;
 
 describe.skipIf(lacks !== undefined)(`limits of a QEMU process (needs ${lacks ?? "nothing more"})`, () => {

@@ -9,7 +9,7 @@ import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { afterAll, beforeAll, expect, onTestFinished, test } from "vitest";
 import { buildProgram } from "../../node/cli/main.ts";
-import { Lanes } from "../../storage/turns.ts";
+import { Semaphore } from "../../storage/queues.ts";
 import { Cluster, type ClusterHost } from "../../testnet/harness/cluster.ts";
 import { until } from "../../testnet/harness/waiting.ts";
 import { startTestDaemon } from "../node/api/test-daemon.ts";
@@ -176,10 +176,10 @@ test("every command refuses a mistyped name before it does anything, and suggest
   expect(places.filter((place) => !others.includes(place)).sort()).toEqual(Object.keys(MISTAKES).sort());
 
   const before = await state();
-  const lanes = new Lanes(3);
+  const slots = new Semaphore(3);
   const commands = Object.values(MISTAKES).flat();
   const outcomes = await Promise.all(
-    commands.map(([typed]) => lanes.run(() => sojourn(alpha, ...typed.split(" ")))),
+    commands.map(([typed]) => slots.run(() => sojourn(alpha, ...typed.split(" ")))),
   );
   const accepted = commands.filter((_, index) => outcomes[index]?.code === 0);
   expect(accepted).toEqual([]);

@@ -6,7 +6,7 @@
 
 import { certify } from "../../node/transport/certificates.ts";
 import type { SignedCertificate } from "../../protocol/custody.ts";
-import { arrivalDoubtOf } from "../../protocol/custody-claim.ts";
+import { unprovedArrival } from "../../protocol/custody-claim.ts";
 import { crypto, signerOf } from "./custody.ts";
 import { DOMAIN_ID } from "./domain.ts";
 import type { Move } from "./moves.ts";
@@ -17,13 +17,13 @@ const LIAR = "M";
 
 type Source = { owner: string; generation: number };
 
-function doubtOf(
+function unprovedReasonOf(
   { name, journal: { domain, custody = [] } }: Host,
   source: Source,
   shown: readonly SignedCertificate[],
 ): string | undefined {
   const facts = { domain: DOMAIN_ID, source, self: name, recorded: domain, known: custody };
-  return arrivalDoubtOf(shown, facts, crypto);
+  return unprovedArrival(shown, facts, crypto);
 }
 
 /** Throws a Violation if `host` does not believe a source that shows its complete chain of custody. */
@@ -31,9 +31,11 @@ export function believesSource(draft: Draft, host: Host, source: Source): void {
   const shown = draft.peek(source.owner as HostName).journal.custody;
   if (shown === undefined || host.journal.domain === undefined || host.disk === undefined) return;
   if (shown.at(-1)?.certificate.generation !== source.generation) return;
-  const doubt = doubtOf(host, source, shown);
-  if (doubt === undefined) return;
-  throw new Violation(`${host.name} does not believe ${source.owner}, which has the domain: ${doubt}`);
+  const unprovedReason = unprovedReasonOf(host, source, shown);
+  if (unprovedReason === undefined) return;
+  throw new Violation(
+    `${host.name} does not believe ${source.owner}, which has the domain: ${unprovedReason}`,
+  );
 }
 
 /**
@@ -57,8 +59,10 @@ export function lyingSources(world: World, { name, journal, disk }: Host): Move[
       );
       const source = { owner: LIAR, generation };
       const isBelieved = draft.parts.daemon.believesSources === true;
-      const doubt = isBelieved ? undefined : doubtOf(draft.peek(name), source, [...custody, made]);
-      if (doubt === undefined) throw new Violation(`${name} lets ${LIAR} overwrite its copy`);
+      const unprovedReason = isBelieved
+        ? undefined
+        : unprovedReasonOf(draft.peek(name), source, [...custody, made]);
+      if (unprovedReason === undefined) throw new Violation(`${name} lets ${LIAR} overwrite its copy`);
       return true;
     },
   }));

@@ -18,7 +18,7 @@ import {
   merged,
   type SignedCertificate,
 } from "../../protocol/custody.ts";
-import { doubtOf } from "../../protocol/custody-claim.ts";
+import { unprovedReasonOf } from "../../protocol/custody-claim.ts";
 import { DOMAIN_ID } from "./domain.ts";
 import type { Move } from "./moves.ts";
 import { type Draft, type Host, type HostName, mayHappen, Violation, type World } from "./state.ts";
@@ -140,7 +140,7 @@ export function doubted(
   });
   const hadIt = [...replicas.map(({ host }) => host), ...peers];
   const facts = { domain: DOMAIN_ID, claim, self: name, held: domain.generation, known: custody, hadIt };
-  return doubtOf(shown, facts, crypto);
+  return unprovedReasonOf(shown, facts, crypto);
 }
 
 /**

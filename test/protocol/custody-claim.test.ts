@@ -5,7 +5,12 @@
 
 import { describe, expect, it } from "vitest";
 import type { Certificate, SignedCertificate } from "../../protocol/custody.ts";
-import { type ArrivalFacts, arrivalDoubtOf, type ClaimFacts, doubtOf } from "../../protocol/custody-claim.ts";
+import {
+  type ArrivalFacts,
+  type ClaimFacts,
+  unprovedArrival,
+  unprovedReasonOf,
+} from "../../protocol/custody-claim.ts";
 import { NOBODY } from "../../protocol/recovery.ts";
 import { crypto, next, signatureOf } from "./certificates.ts";
 
@@ -22,10 +27,17 @@ const toB = next(undefined, { to: "B" });
 const back = next(toB, { to: "A" });
 const known = [toB, back].map((certificate) => signed(certificate));
 
-function doubt(shown: readonly SignedCertificate[], facts: Partial<ClaimFacts> = {}): string | undefined {
+function unprovedReason(
+  shown: readonly SignedCertificate[],
+  facts: Partial<ClaimFacts> = {},
+): string | undefined {
   const last = shown.at(-1)?.certificate;
   const claim = { owner: last?.to ?? "M", generation: last?.generation ?? 9 };
-  return doubtOf(shown, { domain: "d", claim, self: "A", held: 3, known, hadIt: ["B"], ...facts }, crypto);
+  return unprovedReasonOf(
+    shown,
+    { domain: "d", claim, self: "A", held: 3, known, hadIt: ["B"], ...facts },
+    crypto,
+  );
 }
 
 describe("a claim to this host's domain is believed", () => {
@@ -33,14 +45,14 @@ describe("a claim to this host's domain is believed", () => {
   const toC = next(adopted, { to: "C" });
 
   it("a claim is believed with an adoption by a host that had the domain, and with later handovers from there", () => {
-    expect(doubt([...known, signed(adopted)])).toBeUndefined();
-    expect(doubt([...known, signed(adopted), signed(toC)])).toBeUndefined();
+    expect(unprovedReason([...known, signed(adopted)])).toBeUndefined();
+    expect(unprovedReason([...known, signed(adopted), signed(toC)])).toBeUndefined();
   });
 
   it("a claim is believed even if the adopter, or this host, did not know the newest certificates", () => {
     const late = next(toB, { kind: "adopted", generation: 5, to: "B" });
-    expect(doubt([known[0]!, signed(late)])).toBeUndefined();
-    expect(doubt([known[0]!, signed(late)], { known: [] })).toBeUndefined();
+    expect(unprovedReason([known[0]!, signed(late)])).toBeUndefined();
+    expect(unprovedReason([known[0]!, signed(late)], { known: [] })).toBeUndefined();
   });
 
   it("a claim is believed against this host's own adoption, if it shows the handovers that this host did not know", () => {
@@ -48,13 +60,13 @@ describe("a claim to this host's domain is believed", () => {
     const toC3 = next(toB, { to: "C" });
     const toB4 = next(toC3, { to: "B" });
     const chain = [known[0]!, signed(mine)];
-    expect(doubt([known[0]!, signed(toC3), signed(toB4)], { known: chain })).toBeUndefined();
+    expect(unprovedReason([known[0]!, signed(toC3), signed(toB4)], { known: chain })).toBeUndefined();
   });
 
   it("a claim is believed with a handover that this host signed itself but that its journal has lost", () => {
     const given = next(back, { to: "C" });
-    expect(doubt([...known, signed(given)])).toBeUndefined();
-    expect(doubt([signed({ ...given, previous: "none" })], { known: [] })).toBeUndefined();
+    expect(unprovedReason([...known, signed(given)])).toBeUndefined();
+    expect(unprovedReason([signed({ ...given, previous: "none" })], { known: [] })).toBeUndefined();
   });
 });
 
@@ -108,7 +120,7 @@ describe("a claim to this host's domain is refused", () => {
       { known: [] },
     ],
   ])("a claim to a domain is refused %s", (_, shown, reason, facts) => {
-    expect(doubt(shown, facts)).toMatch(reason);
+    expect(unprovedReason(shown, facts)).toMatch(reason);
   });
 });
 
@@ -131,7 +143,7 @@ describe("which source may write to the copy on this host", () => {
   ): string | undefined {
     const recorded = { owner: "B", generation: 2 };
     const here = { domain: "d", self: "A", recorded, known: [signed(toB)], ...facts };
-    return arrivalDoubtOf(
+    return unprovedArrival(
       shown.map((certificate) => signed(certificate)),
       here,
       crypto,

@@ -3,7 +3,7 @@
 import { fork } from "node:child_process";
 import { setTimeout as pause } from "node:timers/promises";
 import { fileURLToPath } from "node:url";
-import { untilAborted } from "../../../storage/turns.ts";
+import { untilAborted } from "../../../storage/queues.ts";
 import { NodeError } from "../../errors/errors.ts";
 import type { FolderParentSide, FolderSide } from "../../ipc/folder-side.ts";
 import { begun } from "../../system/child-process.ts";

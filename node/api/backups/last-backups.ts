@@ -16,7 +16,7 @@ import type {
   LastBackup,
   MetricFamily,
   RecoverReport,
-  Want,
+  StatusProblem,
 } from "../../contract/api.ts";
 import { type Copy, timeOf } from "../../control/recovery/copies.ts";
 import { restoreAdvice } from "../../control/recovery/recover-report.ts";
@@ -274,11 +274,18 @@ function forMembers({ last, failure, ...record }: BackupRecord): BackupRecord {
 }
 
 /** Reports the VMs whose last backup has failed, or is overdue. */
-export function backupProblems({ backups = [] }: { backups?: readonly LastBackup[] }): Want[] {
-  return backups.flatMap(wantsOf);
+export function backupProblems({ backups = [] }: { backups?: readonly LastBackup[] }): StatusProblem[] {
+  return backups.flatMap(statusProblemsOf);
 }
 
-function wantsOf({ name, last, ageSeconds = 0, isOverdue, failure, scheduledTo }: LastBackup): Want[] {
+function statusProblemsOf({
+  name,
+  last,
+  ageSeconds = 0,
+  isOverdue,
+  failure,
+  scheduledTo,
+}: LastBackup): StatusProblem[] {
   const good =
     last === undefined ? "it has no good backup" : `its last good backup is ${roughly(ageSeconds)} old`;
   const end =

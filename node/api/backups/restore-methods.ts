@@ -2,7 +2,7 @@
 
 import { toType } from "../../../protocol/command-text.ts";
 import { messageOf } from "../../../protocol/errors.ts";
-import { untilAborted } from "../../../storage/turns.ts";
+import { untilAborted } from "../../../storage/queues.ts";
 import type { Api, ApiCall, ApiHandlers, Restored } from "../../contract/api.ts";
 import { NodeError } from "../../errors/errors.ts";
 import { nodeErrorOf } from "../../errors/told-errors.ts";
@@ -106,7 +106,7 @@ async function restore(deps: ApiDeps, run: Run): Promise<Restored> {
   const origin = params.point === undefined ? "folder" : await pointOrigin(deps, run, params.point);
   if (origin === "folder") await offerFolder(run);
   const state = await restores.open(id, origin === "folder" ? origin : { ...origin, bandwidth });
-  const { target, name, doubts, losses: newer = [] } = await targetOf(deps, params, state);
+  const { target, name, warnings, losses: newer = [] } = await targetOf(deps, params, state);
   const { config, losses, notes: planned } = await restores.plan(id, target);
   // A backup folder says itself which of its blocks were in doubt.
   const notes = [...planned, ...(origin === "folder" ? [] : await doubtNotes(deps, state.domain))];
@@ -126,7 +126,7 @@ async function restore(deps: ApiDeps, run: Run): Promise<Restored> {
     isNew: domain === undefined,
     isDone: false,
     losses: domain === undefined ? newer : [written, ...losses],
-    notes: [...doubts, ...notes, ...(isOn ? [ending] : [])],
+    notes: [...warnings, ...notes, ...(isOn ? [ending] : [])],
   };
   call.emit({ plan });
   if (!(await untilAborted(run.answer, call.signal))) return plan;
@@ -153,7 +153,7 @@ async function restore(deps: ApiDeps, run: Run): Promise<Restored> {
     ...plan,
     ...outcome,
     isDone: true,
-    notes: [...doubts, ...notes, ...stopped, ...outcome.notes, ...replicated],
+    notes: [...warnings, ...notes, ...stopped, ...outcome.notes, ...replicated],
   };
 }
 

@@ -13,8 +13,8 @@ import { domainHere, hostNameOf } from "../names.ts";
 /** A VM of the cluster. `host` is its owner, and is absent if no member owns the VM. */
 type KnownVm = { id: string; name: string; host?: string };
 
-/** `doubts`: warnings for the user. `losses`: newer states of the lost VM that the restored VM lacks. */
-export type ChosenTarget = { target: RestoreTarget; name: string; doubts: string[]; losses?: string[] };
+/** `warnings`: warnings for the user. `losses`: newer states of the lost VM that the restored VM lacks. */
+export type ChosenTarget = { target: RestoreTarget; name: string; warnings: string[]; losses?: string[] };
 
 /** Throws RESTORE_REFUSED, DOMAIN_EXISTS, DOMAIN_ELSEWHERE. */
 export async function targetOf(
@@ -49,7 +49,7 @@ export async function targetOf(
   return {
     target: { name, isClone },
     name,
-    doubts: [`${name} is a VM of its own, so its backups need another folder`],
+    warnings: [`${name} is a VM of its own, so its backups need another folder`],
   };
 }
 
@@ -105,7 +105,7 @@ async function existingVm(
     throw new NodeError("RESTORE_REFUSED", { domain: name, ...revokeFirst(hostNameOf(deps, host!)) });
   }
   const target = { domain: await domainHere(deps, id) };
-  if (isSameLineage(id, state.domain)) return { target, name, doubts: [] };
+  if (isSameLineage(id, state.domain)) return { target, name, warnings: [] };
   if (name !== state.name) refuseOther(name, state);
   // This VM would get the MAC addresses of the original, which may run too.
   const original = relatives.find((vm) => vm.host !== undefined);
@@ -115,7 +115,7 @@ async function existingVm(
       reason: `the backup is of another VM, which is now ${original.name} on ${hostNameOf(deps, original.host!)}`,
       remedy: `${toType`sojourn restore ${original.name === name ? original.id : original.name} --from FOLDER`} restores that VM; --as NAME makes a new VM of the backup`,
     });
-  return { target, name, doubts: [`the backup is of another VM that was called ${name}, ${state.domain}`] };
+  return { target, name, warnings: [`the backup is of another VM that was called ${name}, ${state.domain}`] };
 }
 
 async function successor(
@@ -124,27 +124,27 @@ async function successor(
   state: RestoredState,
 ): Promise<ChosenTarget> {
   refuseExcluded(deps, name);
-  const doubts: string[] = [];
+  const warnings: string[] = [];
   const losses: string[] = [];
   // A host that has joined after the revocation does not know the lost VM, but other hosts may have replicas of it.
   for (const id of lost.length === 0 ? [state.domain] : lost.map((vm) => vm.id)) {
     const former = deps.placements.view(id)?.claim.hostName;
     if (former !== undefined)
-      doubts.push(
+      warnings.push(
         `it takes the place of the VM that was on ${former}, with its MAC addresses; that one must stay off`,
       );
     const { copies, silent } = await deps.recovery.copies(id);
     for (const host of silent)
-      doubts.push(`${hostNameOf(deps, host)} does not answer, and its replica may be newer than this`);
+      warnings.push(`${hostNameOf(deps, host)} does not answer, and its replica may be newer than this`);
     for (const copy of copies.filter((each) => isNewer(each, id, state))) {
       const host = hostNameOf(deps, copy.host);
       const replica = `the newer replica on ${host}, ${describeCopy(copy)}`;
       const adopt = toType`sojourn recover ${name} --adopt --reason TEXT`;
-      if (lost.length === 0) doubts.push(`it lacks the writes in ${replica}, which stays as it is`);
+      if (lost.length === 0) warnings.push(`it lacks the writes in ${replica}, which stays as it is`);
       else losses.push(`the writes in ${replica}; ${adopt} on ${host} runs that instead`);
     }
   }
-  return { target: { name, isClone: false, isSuccessor: true }, name, doubts, losses };
+  return { target: { name, isClone: false, isSuccessor: true }, name, warnings, losses };
 }
 
 /** Whether a copy of the VM `id` may have later writes than the restored state. */

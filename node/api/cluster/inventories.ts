@@ -1,6 +1,6 @@
 /** Asks the hosts for the facts that gossip does not carry: their free memory, and their unregistered VMs. */
 
-import { untilAborted } from "../../../storage/turns.ts";
+import { untilAborted } from "../../../storage/queues.ts";
 import type { Inventory } from "../../contract/schemas/hosts.ts";
 import { isShort } from "../../control/commands/far-reading.ts";
 import type { ApiDeps } from "../deps.ts";

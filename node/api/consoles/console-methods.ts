@@ -4,7 +4,7 @@ import { once } from "node:events";
 import { connect } from "node:net";
 import { text } from "node:stream/consumers";
 import { withStandardStreamsOnly } from "../../../storage/files/inherited-descriptors.ts";
-import { untilAborted } from "../../../storage/turns.ts";
+import { untilAborted } from "../../../storage/queues.ts";
 import type { Api, ApiCall, ApiHandlers, DomainDetail } from "../../contract/api.ts";
 import { NodeError } from "../../errors/errors.ts";
 import { consoleOf, type GuestConsole, logArguments } from "../../hypervisors/guest-console.ts";

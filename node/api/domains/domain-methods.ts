@@ -41,12 +41,12 @@ export function domainHandlers(deps: ApiDeps): Pick<ApiHandlers, Methods> {
   return {
     create: async (params) => {
       await deps.checkKernels(params);
-      const doubts: string[] = [];
-      const config = await settingsOfNew(deps, params, (text) => doubts.push(text));
+      const warnings: string[] = [];
+      const config = await settingsOfNew(deps, params, (text) => warnings.push(text));
       const { record, notes: told } = await deps.data().domains.create({ ...params, config });
       const isOff = record.state === "stopped";
       const off = isOff ? [`it stays off: ${toType`sojourn start ${record.name}`} boots it`] : [];
-      const notes = [...doubts, ...told, ...off, ...(await protectNew(deps, record))];
+      const notes = [...warnings, ...told, ...off, ...(await protectNew(deps, record))];
       return { ...done(record, isOff ? "shutoff" : "running"), ...(notes.length > 0 && { notes }) };
     },
     start: async ({ domain, generation }) => {

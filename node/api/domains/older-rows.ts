@@ -3,7 +3,7 @@
  */
 
 import { toType } from "../../../protocol/command-text.ts";
-import type { DomainRow, Want } from "../../contract/api.ts";
+import type { DomainRow, StatusProblem } from "../../contract/api.ts";
 import { describeStates, olderStateOf } from "../../control/recovery/older-state.ts";
 import type { ApiDeps } from "../deps.ts";
 import { hostNameOf } from "../names.ts";
@@ -48,7 +48,7 @@ export function olderText({ older }: DomainRow): string | undefined {
   );
 }
 
-export function olderStates({ domains }: { domains: readonly DomainRow[] }): Want[] {
+export function olderStates({ domains }: { domains: readonly DomainRow[] }): StatusProblem[] {
   return domains.flatMap((row) => {
     const { name, hostName } = row;
     const text = olderText(row);

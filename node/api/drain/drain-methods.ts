@@ -1,7 +1,7 @@
 /** The control API's methods that choose hosts for VMs, and that find the VMs of a drained host. */
 
 import { homeAt } from "../../../protocol/labels.ts";
-import { Turns } from "../../../storage/turns.ts";
+import { SerialQueue } from "../../../storage/queues.ts";
 import type { Api, ApiHandlers, DomainRow, PlannedMove, PlannedMoves } from "../../contract/api.ts";
 import { NodeError } from "../../errors/errors.ts";
 import type { ApiDeps } from "../deps.ts";
@@ -16,7 +16,7 @@ const PLAN_TIMEOUT_MS = 120_000;
 export function drainHandlers(
   deps: ApiDeps,
 ): Pick<ApiHandlers, "drain-plan" | "choose-host" | "divert-replicas" | "away-from-home" | "vms-in-use"> {
-  const forMembers = new Turns();
+  const forMembers = new SerialQueue();
   const hostOf = (query: string | undefined): string =>
     query === undefined ? deps.self : hostCalled(deps, query).host;
   return {

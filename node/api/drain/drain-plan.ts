@@ -2,7 +2,7 @@
 
 import { isOffState } from "../../../protocol/travelling-state.ts";
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
-import { Lanes } from "../../../storage/turns.ts";
+import { Semaphore } from "../../../storage/queues.ts";
 import type { Api, PlannedMove, PlannedMoves } from "../../contract/api.ts";
 import { Groups } from "../../control/labels/groups.ts";
 import { nodeErrorOf } from "../../errors/told-errors.ts";
@@ -38,7 +38,7 @@ export async function planDrain(deps: ApiDeps, request: Request): Promise<Planne
   const chosen = new Set([...choices.values()].flatMap((choice) => ("to" in choice ? [choice.to.host] : [])));
   // Measure one link after the other, because all of them share this host's own.
   for (const host of measure ? chosen : []) await deps.data().plans.measureLink(host);
-  const lanes = new Lanes(WATCHED_MAX);
+  const slots = new Semaphore(WATCHED_MAX);
   const options = { ...busy, isUnwatched: records.length > WATCHED_MAX };
   const inUse = new VmsInUse(deps);
   const moves = records.map(async (record) => {
@@ -56,7 +56,7 @@ export async function planDrain(deps: ApiDeps, request: Request): Promise<Planne
       ? { ...planned, notes: [...planned.notes, `${planned.to?.hostName}: the move would end ${ended}`] }
       : planned;
     return forecast && "to" in choice
-      ? lanes.run(() => withForecast(deps, move, { ...choice, options }))
+      ? slots.run(() => withForecast(deps, move, { ...choice, options }))
       : move;
   });
   return { domains: await Promise.all(moves) };

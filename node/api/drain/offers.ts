@@ -4,7 +4,7 @@ import type { ScheduleChange } from "../../../protocol/points/moved-schedules.ts
 import { BLOCK_SIZE_BYTES, blockCountOf } from "../../../protocol/units.ts";
 import { copiesOf } from "../../../storage/metadata/known-copies.ts";
 import type { ReplicationRecord } from "../../../storage/metadata/records.ts";
-import { Lanes } from "../../../storage/turns.ts";
+import { Semaphore } from "../../../storage/queues.ts";
 import type { HostDifference, PlanVbd } from "../../contract/api.ts";
 import { replicationNotes } from "../../contract/replication-notes.ts";
 import type { BatchingAsker } from "../../control/peers/batching-asker.ts";
@@ -47,7 +47,7 @@ export class Offers {
   readonly #deps: ApiDeps;
   readonly #isEmptied: boolean;
   readonly #askers = new Map<string, Promise<BatchingAsker>>();
-  readonly #lanes = new Lanes(EXAMINED_AT_ONCE);
+  readonly #slots = new Semaphore(EXAMINED_AT_ONCE);
 
   /** `isEmptied`: this host is to get no replicas. */
   constructor(deps: ApiDeps, { isEmptied = false } = {}) {
@@ -76,7 +76,7 @@ export class Offers {
   /** Looks at a VM of this host as it is now. Throws if it can move to no host. A replica's host needs less. */
   describe(id: string, { isToMove = true } = {}): Promise<Offered> {
     const { metadata, labels, self, data } = this.#deps;
-    return this.#lanes.run(async () => {
+    return this.#slots.run(async () => {
       // Ignore the error, as a migration does. This call comes first, because it may add layers to the VM's settings.
       const needs = await data()
         .migrations.needs(id)
@@ -114,7 +114,7 @@ export class Offers {
     const differences = [...networkWarnings(this.#deps, domain, to.host), ...ofHypervisor];
     const fatal = differences.filter(({ isFatal }) => isFatal);
     if (fatal.length > 0) return { refusal: textsOf(fatal).join("; ") };
-    const disks = await this.#lanes.run(async () => {
+    const disks = await this.#slots.run(async () => {
       await refuseLeaseless(this.#deps, vm.id, to);
       return this.#disksFor(vm, probe);
     });

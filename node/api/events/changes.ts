@@ -6,7 +6,7 @@
 import { randomUUID } from "node:crypto";
 import { setTimeout as pause } from "node:timers/promises";
 import { backOffMs } from "../../../protocol/back-off.ts";
-import { untilAborted } from "../../../storage/turns.ts";
+import { untilAborted } from "../../../storage/queues.ts";
 
 export type ChangesDeps = {
   /** The ids of the other hosts that are alive. */

@@ -2,7 +2,7 @@
 
 import { appendFile, readFile } from "node:fs/promises";
 import { messageOf, quietly } from "../../../protocol/errors.ts";
-import { Turns } from "../../../storage/turns.ts";
+import { SerialQueue } from "../../../storage/queues.ts";
 import type { Happening } from "../../contract/api.ts";
 import { Happening as EventSchema } from "../../contract/schemas/records.ts";
 import type { Log } from "../../system/log.ts";
@@ -18,7 +18,7 @@ const LINES_MAX = 10_000;
 export class EventFile {
   readonly #path: string;
   readonly #log: Pick<Log, "warn">;
-  readonly #turns = new Turns();
+  readonly #queue = new SerialQueue();
   #eventLog: EventLog | undefined;
   #waiting: string[] = [];
   #lineCount = 0;
@@ -52,7 +52,7 @@ export class EventFile {
 
   /** Resolves when all events so far have been written. */
   idle(): Promise<void> {
-    return this.#turns.idle();
+    return this.#queue.idle();
   }
 
   #add(event: Happening): void {
@@ -61,7 +61,7 @@ export class EventFile {
     if (event.toldBy !== undefined) this.#isWhole = false;
     // Start a write only for the first waiting event. This write also takes all events that are added before it
     // begins.
-    if (this.#waiting.length === 1) void this.#turns.run(() => this.#write());
+    if (this.#waiting.length === 1) void this.#queue.run(() => this.#write());
   }
 
   async #write(): Promise<void> {

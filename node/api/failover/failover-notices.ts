@@ -5,8 +5,8 @@
 
 import { toType } from "../../../protocol/command-text.ts";
 import { partiesOf } from "../../../protocol/failover/claim.ts";
-import { untilAborted } from "../../../storage/turns.ts";
-import type { DomainRow, Want } from "../../contract/api.ts";
+import { untilAborted } from "../../../storage/queues.ts";
+import type { DomainRow, StatusProblem } from "../../contract/api.ts";
 import type { Acknowledgements } from "../acknowledgements.ts";
 import { AnswerCache } from "../answer-cache.ts";
 import type { ApiDeps } from "../deps.ts";
@@ -107,8 +107,8 @@ export class FailoverNotices {
 type Facts = { domains: readonly DomainRow[]; failovers?: readonly Failover[]; now: Date };
 
 /** Reports the failovers for `status`, each with the commands that undo and acknowledge it. */
-export function failoverWants({ domains, failovers = [], now }: Facts): Want[] {
-  return failovers.flatMap((failover): Want[] => {
+export function failoverNotices({ domains, failovers = [], now }: Facts): StatusProblem[] {
+  return failovers.flatMap((failover): StatusProblem[] => {
     const row = domains.find(({ id }) => id === failover.domain);
     if (row === undefined) return [];
     const { name, host, hostName } = row;

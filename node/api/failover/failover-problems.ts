@@ -1,15 +1,15 @@
 /** Finds the problems of VMs with automatic failover, for `status`. */
 
 import { toType } from "../../../protocol/command-text.ts";
-import type { DomainRow, MemberRow, Want } from "../../contract/api.ts";
+import type { DomainRow, MemberRow, StatusProblem } from "../../contract/api.ts";
 import { formatSize } from "../../system/sizes.ts";
 import { named } from "../words.ts";
 
 type Facts = { domains: readonly DomainRow[]; members?: readonly Pick<MemberRow, "host" | "state">[] };
 
 /** Reports VMs that are down and cannot fail over now. */
-export function stuckRestarts({ domains }: Facts): Want[] {
-  return domains.flatMap(({ name, hostName, restart }): Want[] => {
+export function stuckRestarts({ domains }: Facts): StatusProblem[] {
+  return domains.flatMap(({ name, hostName, restart }): StatusProblem[] => {
     if (restart === undefined || !["cut-off", "waits", "gave-up"].includes(restart.state)) return [];
     const { says, remedy } = restart;
     return [
@@ -26,27 +26,27 @@ export function stuckRestarts({ domains }: Facts): Want[] {
 }
 
 /** Reports running VMs that would stop if one more host were lost. */
-export function unreadyRestarts({ domains, members = [] }: Facts): Want[] {
+export function unreadyRestarts({ domains, members = [] }: Facts): StatusProblem[] {
   const revoked = new Set(members.filter(({ state }) => state === "revoked").map(({ host }) => host));
   return [...domains.flatMap((row) => unready(row, revoked)), ...withoutRoom(domains)];
 }
 
-function unready({ name, hostName, restart }: DomainRow, revoked: ReadonlySet<string>): Want[] {
+function unready({ name, hostName, restart }: DomainRow, revoked: ReadonlySet<string>): StatusProblem[] {
   if (restart === undefined || !["ready", "no-copy", "paused"].includes(restart.state)) return [];
   const { state, says, remedy, voters, problem } = restart;
-  const want = { code: "RESTART_UNREADY", isUrgent: false, domain: name, host: hostName } as const;
+  const entry = { code: "RESTART_UNREADY", isUrgent: false, domain: name, host: hostName } as const;
   const silent = voters.filter(({ answers }) => answers === false);
-  const wants: Want[] = [];
+  const problems: StatusProblem[] = [];
   if (state !== "ready")
-    wants.push({ ...want, says: `${name} would not fail over: ${says}`, ...(remedy && { remedy }) });
+    problems.push({ ...entry, says: `${name} would not fail over: ${says}`, ...(remedy && { remedy }) });
   if (problem !== undefined)
-    wants.push({ ...want, says: `The failover of ${name} has a problem: ${problem}` });
+    problems.push({ ...entry, says: `The failover of ${name} has a problem: ${problem}` });
   if (silent.length > 0 && state !== "paused") {
     const answering = voters.length - silent.length;
     const risk = 2 * (answering - 1) < voters.length ? ", so the loss of one more suspends the VM" : "";
     const awaited = silent.filter(({ host }) => !revoked.has(host)).map((voter) => voter.hostName);
-    wants.push({
-      ...want,
+    problems.push({
+      ...entry,
       says: `${answering} of ${voters.length} voters of ${name} answer${risk}`,
       remedy:
         awaited.length > 0
@@ -54,7 +54,7 @@ function unready({ name, hostName, restart }: DomainRow, revoked: ReadonlySet<st
           : `a revoked host cannot vote. On ${hostName}, ${toType`sojourn protect ${name} --failover --witness HOST`} lets another member vote; if there is none, let one join, or type ${toType`sojourn end failover ${name}`}`,
     });
   }
-  return wants;
+  return problems;
 }
 
 type MemoryNeed = { host: string; names: string[]; neededBytes: number; freeBytes: number };
@@ -71,8 +71,8 @@ export function memoryNeeds(domains: readonly DomainRow[]): MemoryNeed[] {
 }
 
 /** Reports hosts with too little memory for all VMs that they would take over. */
-function withoutRoom(domains: readonly DomainRow[]): Want[] {
-  return memoryNeeds(domains).flatMap(({ host, names, neededBytes, freeBytes }): Want[] => {
+function withoutRoom(domains: readonly DomainRow[]): StatusProblem[] {
+  return memoryNeeds(domains).flatMap(({ host, names, neededBytes, freeBytes }): StatusProblem[] => {
     if (neededBytes <= freeBytes) return [];
     return [
       {

@@ -4,7 +4,7 @@
  */
 
 import { toType } from "../../../protocol/command-text.ts";
-import type { DomainRow, MemberRow, Want } from "../../contract/api.ts";
+import type { DomainRow, MemberRow, StatusProblem } from "../../contract/api.ts";
 import { joinAgain, STAY_OUT } from "../../errors/excluded-remedies.ts";
 import { named, roughly } from "../words.ts";
 
@@ -54,22 +54,25 @@ export function lostHosts({
   members: readonly MemberRow[];
   domains: readonly DomainRow[];
   isSingleCopy(domain: string): boolean;
-}): Want[] {
+}): StatusProblem[] {
   const there = Map.groupBy(
     domains.filter(({ state }) => state !== "gone"),
     ({ host }) => host,
   );
-  const wants = members.filter(isLost).flatMap((member): Want[] => {
+  const problems = members.filter(isLost).flatMap((member): StatusProblem[] => {
     const all = there.get(member.host) ?? [];
     if (isSilent(member)) return [silent(member, all)];
     // The host was revoked or has left. Do not report its VMs that have no copy and are meant to have none.
     const lost = all.filter(({ id, replicas }) => replicas.length > 0 || !isSingleCopy(id));
     return lost.length === 0 ? [] : [shutOut(member, lost)];
   });
-  return wants.toSorted((a, b) => Number(b.isUrgent) - Number(a.isUrgent));
+  return problems.toSorted((a, b) => Number(b.isUrgent) - Number(a.isUrgent));
 }
 
-function silent({ hostName, state, stateSeconds = 0 }: MemberRow, domains: readonly DomainRow[]): Want {
+function silent(
+  { hostName, state, stateSeconds = 0 }: MemberRow,
+  domains: readonly DomainRow[],
+): StatusProblem {
   const names = domains.map(({ name }) => name);
   const since = state === "dead" ? "" : "at least ";
   const were = names.length === 0 ? "no VM is there" : `${named(names)} ${was(names)} there`;
@@ -84,7 +87,7 @@ function silent({ hostName, state, stateSeconds = 0 }: MemberRow, domains: reado
   };
 }
 
-function shutOut({ hostName, state }: MemberRow, domains: readonly DomainRow[]): Want {
+function shutOut({ hostName, state }: MemberRow, domains: readonly DomainRow[]): StatusProblem {
   const names = domains.map(({ name }) => name);
   const went = state === "revoked" ? "was revoked" : "left the cluster";
   return {
@@ -142,7 +145,7 @@ function hasCopy({ replicas }: DomainRow): boolean {
   return replicas.length > 0;
 }
 
-function about(names: readonly string[]): Pick<Want, "domain" | "domains"> {
+function about(names: readonly string[]): Pick<StatusProblem, "domain" | "domains"> {
   if (names.length === 0) return {};
   return { ...(names.length === 1 && { domain: names[0]! }), domains: names.slice(0, NAMED_MAX) };
 }

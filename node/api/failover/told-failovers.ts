@@ -3,7 +3,7 @@
  * and keeps asking only while that host has an unacknowledged failover.
  */
 
-import { untilAborted } from "../../../storage/turns.ts";
+import { untilAborted } from "../../../storage/queues.ts";
 import type { ApiDeps } from "../deps.ts";
 import type { Failover } from "./failovers.ts";
 

@@ -1,7 +1,7 @@
 /** Turns check results into problems for `status`. Each host builds the texts locally, so all hosts show the same. */
 
 import { toType } from "../../../protocol/command-text.ts";
-import type { CopyCheck, DomainRow, Want } from "../../contract/api.ts";
+import type { CopyCheck, DomainRow, StatusProblem } from "../../contract/api.ts";
 import { nameOfCopy, problemsOf, sentenceOf, withoutRepeatedDoubts } from "../../contract/check-words.ts";
 import type { Finding } from "../../contract/schemas/checks.ts";
 
@@ -14,23 +14,23 @@ const FINDINGS_MAX = 6;
 const RANGES_MAX = 4;
 const TEXT_LENGTH_MAX = 300;
 
-export function checkProblems({ domains, checks = [] }: Facts): Want[] {
+export function checkProblems({ domains, checks = [] }: Facts): StatusProblem[] {
   if (checks.length === 0) return [];
   const owners = new Map(domains.map(({ id, hostName }) => [id, hostName]));
   return worstFirst(withoutRepeatedDoubts(checks)).flatMap((copy) =>
-    wantsOf(brief(copy), owners.get(copy.domain)).map((want) => ({
-      ...want,
+    statusProblemsOf(brief(copy), owners.get(copy.domain)).map((entry) => ({
+      ...entry,
       domain: copy.name,
       host: copy.hostName,
     })),
   );
 }
 
-function wantsOf(copy: CopyCheck, owner = "the VM's host"): Want[] {
+function statusProblemsOf(copy: CopyCheck, owner = "the VM's host"): StatusProblem[] {
   const { name, hostName, findings, problem } = copy;
   const open = findings.flatMap((finding) =>
     problemsOf({ ...copy, findings: [finding] }).map(
-      (found): Want => ({
+      (found): StatusProblem => ({
         ...found,
         code: finding.kind === "damaged" ? "COPY_DAMAGED" : "DISK_DIFFERS",
         remedy: found.remedy.replaceAll("the VM's host", owner),
@@ -39,17 +39,17 @@ function wantsOf(copy: CopyCheck, owner = "the VM's host"): Want[] {
   );
   if (open.length > 0) return open;
   const again = toType`sojourn check ${name}`;
-  const wants: Want[] = [];
+  const problems: StatusProblem[] = [];
   const [mended] = findings;
   if (mended !== undefined) {
     const remedy = `the storage of ${hostName} may be failing: read its kernel's log. ${again} ends this notice if it finds nothing new`;
-    wants.push({ code: "COPY_MENDED", isUrgent: false, says: sentenceOf(copy, mended), remedy });
+    problems.push({ code: "COPY_MENDED", isUrgent: false, says: sentenceOf(copy, mended), remedy });
   }
   if (problem !== undefined) {
     const says = `The last check of the ${nameOfCopy(copy)} of ${name} on ${hostName} was incomplete: ${problem}`;
-    wants.push({ code: "COPY_NOT_CHECKED", isUrgent: false, says, remedy: `${again} tries again` });
+    problems.push({ code: "COPY_NOT_CHECKED", isUrgent: false, says, remedy: `${again} tries again` });
   }
-  return wants;
+  return problems;
 }
 
 /** Sorts damaged copies first, so that they survive when the list is truncated. */

@@ -4,16 +4,21 @@
  */
 
 import type { Placement } from "../../../protocol/placement.ts";
-import { untilAborted } from "../../../storage/turns.ts";
+import { untilAborted } from "../../../storage/queues.ts";
 import type { CopyCheck } from "../../contract/schemas/checks.ts";
-import { type Health, type HealthPart, type Want, WantCode } from "../../contract/schemas/status.ts";
+import {
+  type Health,
+  type HealthPart,
+  type StatusProblem,
+  StatusProblemCode,
+} from "../../contract/schemas/status.ts";
 import { isShort } from "../../control/commands/far-reading.ts";
 import { wordsOf } from "../../errors/peer-words.ts";
 import type { ApiDeps } from "../deps.ts";
 import { hostNameOf } from "../names.ts";
 
 export type ToldHealth = {
-  wants: readonly Want[];
+  wants: readonly StatusProblem[];
   /** The replication state of each VM, by VM id. */
   replicated: ReadonlyMap<string, Health["replicated"][number]>;
   /** The last check of each copy that these hosts store. */
@@ -138,7 +143,7 @@ export class ClusterHealth {
     for (const witness of due.slice(0, ASKED_MAX)) this.#ask(questions, witness, params);
     const unasked = new Set(due.slice(ASKED_MAX).map(({ host }) => host));
     await Promise.all(witnesses.map(({ host }) => this.#answered(questions.get(host), waitMs)));
-    const wants: Want[] = [];
+    const wants: StatusProblem[] = [];
     const replicated = new Map<string, Health["replicated"][number]>();
     const checks: CopyCheck[] = [];
     const unheard: string[] = [];
@@ -150,7 +155,7 @@ export class ClusterHealth {
         if (own.some(hasReplica) || unasked.has(host)) unheard.push(hostName);
         continue;
       }
-      wants.push(...credibleWants(answer.health, claims).map((want) => asSeenHere(want, hostName)));
+      wants.push(...credibleProblems(answer.health, claims).map((entry) => asSeenHere(entry, hostName)));
       checks.push(...credibleChecks(answer.health, claims, hostName));
       const ids = new Set(own.map(({ domain }) => domain));
       for (const row of answer.health.replicated) if (ids.has(row.domain)) replicated.set(row.domain, row);
@@ -208,7 +213,7 @@ function hasReplica({ replicas, generation }: Placement): boolean {
   return replicas.some((replica) => replica.generation === generation);
 }
 
-function credibleWants({ wants }: Health, claims: readonly Placement[]): Health["wants"] {
+function credibleProblems({ wants }: Health, claims: readonly Placement[]): Health["wants"] {
   if (wants.length === 0) return [];
   const names = new Set(claims.map(({ name }) => name));
   return wants.filter(({ domain, domains }) => names.has(domain ?? domains?.[0] ?? ""));
@@ -229,14 +234,17 @@ function credibleChecks(
 }
 
 /** Rewords a problem that `hostName` has written for its own users. */
-function asSeenHere({ code, says, remedy, ...want }: Health["wants"][number], hostName: string): Want {
+function asSeenHere(
+  { code, says, remedy, ...entry }: Health["wants"][number],
+  hostName: string,
+): StatusProblem {
   const placed = (text: string): string => {
     const lacksPlace = text.includes("`") && !/` (?:on|there)\b/.test(text);
     return wordsOf(hostName, text) + (lacksPlace ? `; run this on ${hostName}` : "");
   };
   return {
-    ...want,
-    code: WantCode.safeParse(code).data ?? "HEALTH_UNKNOWN",
+    ...entry,
+    code: StatusProblemCode.safeParse(code).data ?? "HEALTH_UNKNOWN",
     says: remedy === undefined ? placed(says) : wordsOf(hostName, says),
     ...(remedy !== undefined && { remedy: placed(remedy) }),
   };

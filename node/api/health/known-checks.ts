@@ -1,6 +1,6 @@
 /** Collects what the checks on all hosts have found, and adds it to `show`, `replicas` and the metrics. */
 
-import { untilAborted } from "../../../storage/turns.ts";
+import { untilAborted } from "../../../storage/queues.ts";
 import type { ApiHandlers, CopyCheck } from "../../contract/api.ts";
 import type { ApiDeps } from "../deps.ts";
 import { checkFamilies } from "./check-metrics.ts";

@@ -1,7 +1,7 @@
 /** Finds the late replicas of this host's VMs, for `status` and the metrics. */
 
 import { toType } from "../../../protocol/command-text.ts";
-import type { DomainRow, MemberRow, Want } from "../../contract/api.ts";
+import type { DomainRow, MemberRow, StatusProblem } from "../../contract/api.ts";
 import { lostAmong } from "../failover/lost-hosts.ts";
 import { roughly } from "../words.ts";
 
@@ -11,10 +11,10 @@ type Facts = { domains: readonly DomainRow[]; members: readonly MemberRow[] };
  * Reports replicas that lag behind their schedule, as urgent if replication fails for a VM with failover. Reports at
  * once if all of a VM's replicas are on lost hosts, for example after a failover or an adoption.
  */
-export function lateCopies({ domains, members }: Facts): Want[] {
+export function lateCopies({ domains, members }: Facts): StatusProblem[] {
   const lost = lostAmong(members);
   return domains.flatMap(({ name, state, hostName, restart, migration, protection = [] }) =>
-    protection.flatMap(({ hostName: copyHost, point, late, isFailing }): Want[] => {
+    protection.flatMap(({ hostName: copyHost, point, late, isFailing }): StatusProblem[] => {
       const isCutOff = protection.every(({ host }) => lost.has(host));
       // Do not report a slow first copy, or the slow last recovery point of a VM that is off, unless sending has
       // failed.

@@ -1,26 +1,26 @@
 /** Adds the problems that other hosts report of their VMs to this host's `status`. */
 
 import { toType } from "../../../protocol/command-text.ts";
-import type { DomainRow, Want } from "../../contract/api.ts";
+import type { DomainRow, StatusProblem } from "../../contract/api.ts";
 import { named } from "../words.ts";
 import type { ToldHealth } from "./cluster-health.ts";
 
 type Facts = { domains: readonly DomainRow[]; told?: ToldHealth };
 
 /** Returns the problems that other hosts report, except those already in `found`. */
-export function toldProblems({ domains, told }: Facts, found: readonly Want[]): Want[] {
+export function toldProblems({ domains, told }: Facts, found: readonly StatusProblem[]): StatusProblem[] {
   if (told === undefined) return [];
-  const subjectOf = ({ domain, domains: several }: Want): string => domain ?? several?.[0] ?? "";
-  const keyOf = (want: Want): string => `${want.code} ${subjectOf(want)} ${want.host}`;
+  const subjectOf = ({ domain, domains: several }: StatusProblem): string => domain ?? several?.[0] ?? "";
+  const keyOf = (problem: StatusProblem): string => `${problem.code} ${subjectOf(problem)} ${problem.host}`;
   const known = new Set(found.map(keyOf));
   // A host in a VM's failover group has its own, newer view of that failover.
   const guarded = new Set(domains.flatMap(({ name, restart }) => (restart === undefined ? [] : [name])));
-  const isKnown = (want: Want): boolean =>
-    known.has(keyOf(want)) || (want.code === "RESTART_STUCK" && guarded.has(subjectOf(want)));
-  return [...told.wants.filter((want) => !isKnown(want)), ...unheardHosts(told.unheard)];
+  const isKnown = (problem: StatusProblem): boolean =>
+    known.has(keyOf(problem)) || (problem.code === "RESTART_STUCK" && guarded.has(subjectOf(problem)));
+  return [...told.wants.filter((problem) => !isKnown(problem)), ...unheardHosts(told.unheard)];
 }
 
-function unheardHosts(names: readonly string[]): Want[] {
+function unheardHosts(names: readonly string[]): StatusProblem[] {
   const [first] = names;
   if (first === undefined) return [];
   return [

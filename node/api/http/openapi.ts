@@ -13,7 +13,7 @@ import {
   Progress,
 } from "../../contract/schemas/migrations.ts";
 import { Happening, Migration } from "../../contract/schemas/records.ts";
-import { Status, Want } from "../../contract/schemas/status.ts";
+import { Status, StatusProblem } from "../../contract/schemas/status.ts";
 import { VERSION } from "../../version.ts";
 import { Problem } from "./problem.ts";
 import { PathPart, type Route } from "./route.ts";
@@ -103,7 +103,8 @@ const NAMED = {
   ReplicaSummary,
   Revocation,
   Status,
-  Want,
+  // Released under this name.
+  Want: StatusProblem,
 };
 
 /**

@@ -2,14 +2,14 @@
 
 import { toType } from "../../../protocol/command-text.ts";
 import { hasLabels, lackedLabels } from "../../../protocol/labels.ts";
-import type { DomainRow, MemberRow, Want } from "../../contract/api.ts";
+import type { DomainRow, MemberRow, StatusProblem } from "../../contract/api.ts";
 import { NAMED_MAX } from "../failover/lost-hosts.ts";
 import { named, roughly } from "../words.ts";
 
 type Facts = { now: Date; members: readonly MemberRow[]; domains: readonly DomainRow[] };
 
-export function hostsInMaintenance({ now, members, domains }: Facts): Want[] {
-  return members.flatMap(({ host, hostName, state, maintenance }): Want[] => {
+export function hostsInMaintenance({ now, members, domains }: Facts): StatusProblem[] {
+  return members.flatMap(({ host, hostName, state, maintenance }): StatusProblem[] => {
     if (maintenance === undefined || state === "revoked" || state === "left") return [];
     const away = domains
       .filter((row) => row.home?.host === host && row.state !== "gone")
@@ -31,7 +31,7 @@ export function hostsInMaintenance({ now, members, domains }: Facts): Want[] {
   });
 }
 
-export function brokenRules({ members, domains }: Facts): Want[] {
+export function brokenRules({ members, domains }: Facts): StatusProblem[] {
   const ruled = domains.filter(({ state, requires, group }) => state !== "gone" && (requires ?? group));
   const labels = new Map(members.map((member) => [member.host, member.labels]));
   return [...Map.groupBy(ruled, ({ host }) => host)].flatMap(([host, rows]) => {
@@ -57,7 +57,10 @@ export function brokenRules({ members, domains }: Facts): Want[] {
 }
 
 /** Returns another remedy if no member has the labels that the first VM requires: `--auto` would refuse. */
-function remedyWithoutHost(rows: readonly DomainRow[], members: Facts["members"]): Pick<Want, "remedy"> {
+function remedyWithoutHost(
+  rows: readonly DomainRow[],
+  members: Facts["members"],
+): Pick<StatusProblem, "remedy"> {
   const { name, host, hostName, requires = {} } = rows.toSorted((a, b) => (a.name < b.name ? -1 : 1))[0]!;
   if (members.some(({ state, labels = {} }) => state !== "revoked" && hasLabels(labels, requires))) return {};
   const own = members.find((member) => member.host === host)?.labels ?? {};
@@ -69,7 +72,7 @@ function remedyWithoutHost(rows: readonly DomainRow[], members: Facts["members"]
   };
 }
 
-function broken(rows: readonly DomainRow[], says: (names: string) => string): Want {
+function broken(rows: readonly DomainRow[], says: (names: string) => string): StatusProblem {
   const names = rows.map(({ name }) => name).sort();
   const { hostName } = rows[0]!;
   return {

@@ -4,7 +4,7 @@ import { toType } from "../../../protocol/command-text.ts";
 import { messageOf } from "../../../protocol/errors.ts";
 import { type Answer, unaccepted } from "../../../protocol/maintain/lock.ts";
 import type { Objection, Order, Turn } from "../../../protocol/maintain/records.ts";
-import { Lanes } from "../../../storage/turns.ts";
+import { Semaphore } from "../../../storage/queues.ts";
 import type { Answerer } from "../../contract/answerer.ts";
 import type { Api, DomainRow, MigrationSummary, PlannedMove, PlannedMoves } from "../../contract/api.ts";
 import { type Call, type DrainedHost, HostDrain } from "../../contract/drain.ts";
@@ -70,7 +70,7 @@ export class HostWork implements TurnWork {
     const { domains: moves } = await this.#plan(order);
     const obstacles = [...(await this.#obstaclesTo(order, moves)), ...(await unfinishedWork(this.#deps))];
     if (obstacles.length > 0) return obstacles;
-    const lanes = new Lanes(this.#deps.migrationsAtOnceMax);
+    const slots = new Semaphore(this.#deps.migrationsAtOnceMax);
     let done = 0;
     const tell = (): void => onProgress({ done, all: moves.length });
     const copy = async (move: PlannedMove): Promise<void> => {
@@ -78,7 +78,7 @@ export class HostWork implements TurnWork {
       done += 1;
       tell();
     };
-    await Promise.all(moves.map((move) => lanes.run(() => copy(move))));
+    await Promise.all(moves.map((move) => slots.run(() => copy(move))));
     return [];
   }
 

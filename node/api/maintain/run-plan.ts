@@ -5,7 +5,7 @@ import { messageOf } from "../../../protocol/errors.ts";
 import type { Order } from "../../../protocol/maintain/records.ts";
 import { holdsLock, hostsLeft, openOrders } from "../../../protocol/maintain/runs.ts";
 import type { VersionGap } from "../../../protocol/versions.ts";
-import { Lanes } from "../../../storage/turns.ts";
+import { Semaphore } from "../../../storage/queues.ts";
 import type { Api, MaintenanceOutlook, MaintenancePlan, Objection, PlannedTurn } from "../../contract/api.ts";
 import { isRefusal, objectionsIn } from "../../contract/maintain-words.ts";
 import { NodeError } from "../../errors/errors.ts";
@@ -48,7 +48,7 @@ export async function planRun(
   const params = { hosts, avoided: [...order.without], ...order.busy };
   const failures = new Map(ofKind("silent").map((host) => [host, "does not answer"]));
   const outlooks = new Map<string, MaintenanceOutlook>([[self, await outlookOf(deps, params, self)]]);
-  const lanes = new Lanes(OUTLOOKS_AT_ONCE);
+  const slots = new Semaphore(OUTLOOKS_AT_ONCE);
   const ask = async (host: string): Promise<void> => {
     try {
       outlooks.set(host, await deps.reader.read(host, { method: "maintain-outlook", params }, OUTLOOK_MS));
@@ -59,7 +59,7 @@ export async function planRun(
   await Promise.all(
     ofKind("answered")
       .filter((host) => !gaps.has(host))
-      .map((host) => lanes.run(() => ask(host))),
+      .map((host) => slots.run(() => ask(host))),
   );
   const judged = (objection: Objection): Objection => {
     const { verdict, says, risk = "" } = objection;

@@ -14,7 +14,7 @@ import {
   turnIn,
 } from "../../../protocol/maintain/runs.ts";
 import { usualWait } from "../../../protocol/maintain/waits.ts";
-import type { MaintenanceRun, Want } from "../../contract/api.ts";
+import type { MaintenanceRun, StatusProblem } from "../../contract/api.ts";
 import { isOver } from "../../contract/maintain-words.ts";
 import { formatDuration } from "../../system/durations.ts";
 import type { ApiDeps } from "../deps.ts";
@@ -62,7 +62,7 @@ export function runRows(facts: RunFacts): MaintenanceRun[] {
 }
 
 /** Returns the lines of `status`. */
-export function runProblems(runs: readonly MaintenanceRun[]): Want[] {
+export function runProblems(runs: readonly MaintenanceRun[]): StatusProblem[] {
   return runs
     .filter((run) => !isOver(run))
     .map(({ state, says, remedy = "`sojourn maintain --status` shows every host" }) => {

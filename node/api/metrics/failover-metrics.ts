@@ -3,7 +3,7 @@
  * answer.
  */
 
-import type { DomainRow, MetricFamily, Want } from "../../contract/api.ts";
+import type { DomainRow, MetricFamily, StatusProblem } from "../../contract/api.ts";
 import type { ApiDeps } from "../deps.ts";
 import type { FailoverNotices } from "../failover/failover-notices.ts";
 import { memoryNeeds } from "../failover/failover-problems.ts";
@@ -48,7 +48,11 @@ export async function takeoverFamilies(
   ];
 }
 
-async function untried(parts: ApiDeps, domains: readonly DomainRow[], tried: TriedCopies): Promise<Want[]> {
+async function untried(
+  parts: ApiDeps,
+  domains: readonly DomainRow[],
+  tried: TriedCopies,
+): Promise<StatusProblem[]> {
   // Listing the test boots means asking other hosts, so do it only if a VM is ready to fail over.
   if (!domains.some(({ restart }) => restart?.state === "ready")) return [];
   return untriedRestarts({ domains, tried: await tried.all(), self: parts.self });

@@ -1,6 +1,6 @@
 /** The control API's methods for moving a VM to another host. */
 
-import { allDone } from "../../../storage/turns.ts";
+import { allDone } from "../../../storage/queues.ts";
 import type { Api, ApiCall, ApiHandlers, HopReport } from "../../contract/api.ts";
 import { callerName } from "../../contract/caller-name.ts";
 import { NodeError } from "../../errors/errors.ts";

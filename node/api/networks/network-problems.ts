@@ -2,16 +2,16 @@
 
 import { toType } from "../../../protocol/command-text.ts";
 import { portText } from "../../../protocol/networks/reservations.ts";
-import type { NetworkRow, Want } from "../../contract/api.ts";
+import type { NetworkRow, StatusProblem } from "../../contract/api.ts";
 import { named } from "../words.ts";
 
 /** `ownNetworkProblems`: those that only this host can know of its VMs. */
-type Facts = { networks?: readonly NetworkRow[]; ownNetworkProblems?: readonly Want[] };
+type Facts = { networks?: readonly NetworkRow[]; ownNetworkProblems?: readonly StatusProblem[] };
 
-/** As in the schema of `Want`. */
+/** As in the schema of `StatusProblem`. */
 const DOMAINS_MAX = 100;
 
-export function networkProblems({ networks = [], ownNetworkProblems = [] }: Facts): Want[] {
+export function networkProblems({ networks = [], ownNetworkProblems = [] }: Facts): StatusProblem[] {
   const rules = [cutOff, faultyHosts, linksDown, lacking, busyPorts];
   return [...namesakes(networks), ...rules.flatMap((rule) => networks.flatMap(rule)), ...ownNetworkProblems];
 }
@@ -31,7 +31,7 @@ function hasExit({ hosts }: NetworkRow): boolean {
   return hosts.some(({ role, isAlive }) => isAlive && (role === "tied" || role === "gateway"));
 }
 
-function namesakes(networks: readonly NetworkRow[]): Want[] {
+function namesakes(networks: readonly NetworkRow[]): StatusProblem[] {
   return [...Map.groupBy(networks, ({ name }) => name)].flatMap(([name, all]) => {
     if (all.length < 2) return [];
     const sides = all.map(({ hosts }) =>
@@ -46,16 +46,16 @@ function namesakes(networks: readonly NetworkRow[]): Want[] {
   });
 }
 
-function cutOff(network: NetworkRow): Want[] {
+function cutOff(network: NetworkRow): StatusProblem[] {
   const { name, subnet, domains, guests = [] } = network;
-  const want = { code: "NETWORK_CUT_OFF", isUrgent: true } as const;
+  const entry = { code: "NETWORK_CUT_OFF", isUrgent: true } as const;
   const lost = guests.filter(({ problem }) => problem !== undefined);
   if (lost.length > 0)
     return [...Map.groupBy(lost, ({ problem }) => problem)].map(([problem, all]) => {
       const subject = about(all);
       const from = subnet === undefined ? `the LAN of ${name}` : `the outside of ${name}`;
       const says = `${named(subject.domains)} ${subject.domain ? "is" : "are"} cut off from ${from}: ${problem}`;
-      return { ...want, ...subject, host: all[0]!.hostName, says, remedy: all[0]!.remedy ?? "" };
+      return { ...entry, ...subject, host: all[0]!.hostName, says, remedy: all[0]!.remedy ?? "" };
     });
   // A host takes the gateway over as soon as one of its VMs starts.
   const isAsleep =
@@ -63,12 +63,12 @@ function cutOff(network: NetworkRow): Want[] {
   if (domains === 0 || isAsleep || hasExit(network)) return [];
   if (subnet !== undefined) {
     const says = `The network ${name} has no gateway, so its VMs reach only each other`;
-    return [{ ...want, says, remedy: "`sojourn network list` says why no host takes over" }];
+    return [{ ...entry, says, remedy: "`sojourn network list` says why no host takes over" }];
   }
   const says = `No host that is tied to the LAN of ${name} answers, so its VMs reach only each other`;
   return [
     {
-      ...want,
+      ...entry,
       says,
       remedy: `${toType`sojourn network attach ${name} --lan BRIDGE`} on another host of that LAN`,
     },
@@ -76,10 +76,10 @@ function cutOff(network: NetworkRow): Want[] {
 }
 
 /** Reports a silent router, and hosts where a VM would be cut off after its next start, migration or failover. */
-function faultyHosts({ name, hosts, guests = [] }: NetworkRow): Want[] {
+function faultyHosts({ name, hosts, guests = [] }: NetworkRow): StatusProblem[] {
   const told = new Set(guests.map(({ problem }) => problem));
   const faulty = hosts.filter(({ fault }) => fault !== undefined && !told.has(fault.says));
-  return [...Map.groupBy(faulty, ({ fault }) => fault!.says).values()].map((all): Want => {
+  return [...Map.groupBy(faulty, ({ fault }) => fault!.says).values()].map((all): StatusProblem => {
     const { says, remedy, isCutOff } = all[0]!.fault!;
     const [host, where] = [all[0]!.hostName, named(all.map(({ hostName }) => hostName))];
     if (isCutOff)
@@ -100,14 +100,14 @@ function faultyHosts({ name, hosts, guests = [] }: NetworkRow): Want[] {
   });
 }
 
-function busyPorts({ name: network, hosts, fixed = [] }: NetworkRow): Want[] {
+function busyPorts({ name: network, hosts, fixed = [] }: NetworkRow): StatusProblem[] {
   const host = hosts.find(({ role, isAlive }) => role === "gateway" && isAlive)?.hostName ?? "";
   return fixed.flatMap(({ name, ports }) =>
     ports
       .filter(({ isBusy }) => isBusy)
       .map(portText)
       .map(
-        (port): Want => ({
+        (port): StatusProblem => ({
           code: "NETWORK_PORT_BUSY",
           isUrgent: true,
           domain: name,
@@ -120,11 +120,11 @@ function busyPorts({ name: network, hosts, fixed = [] }: NetworkRow): Want[] {
 }
 
 /** Ignore a link between hosts without VMs, which only a failover would use. Silent hosts are reported elsewhere. */
-function linksDown({ name, hosts, links }: NetworkRow): Want[] {
+function linksDown({ name, hosts, links }: NetworkRow): StatusProblem[] {
   const reported = new Set<string>();
   return hosts
     .filter(({ isAlive }) => isAlive)
-    .flatMap(({ hostName, domains, linksDown: peers }): Want[] => {
+    .flatMap(({ hostName, domains, linksDown: peers }): StatusProblem[] => {
       const fresh = peers.filter((peer) => !reported.has(`${peer} ${hostName}`));
       for (const peer of fresh) reported.add(`${hostName} ${peer}`);
       if (fresh.length === 0) return [];
@@ -145,7 +145,7 @@ function linksDown({ name, hosts, links }: NetworkRow): Want[] {
 }
 
 /** Reports hosts that lack the network or cannot attach it to their LAN, with one notice for each problem. */
-function lacking({ name, hosts }: NetworkRow): Want[] {
+function lacking({ name, hosts }: NetworkRow): StatusProblem[] {
   const troubled = hosts.filter(
     ({ isAlive, problem, role, lan }) =>
       isAlive && problem !== undefined && (role === "none" || lan !== undefined),

@@ -6,9 +6,9 @@
 import { z } from "zod";
 import { messageOf } from "../../../protocol/errors.ts";
 import { type NoticeReport, type NoticeRow, Notices } from "../../../protocol/notices.ts";
-import { untilAborted } from "../../../storage/turns.ts";
-import type { Doubt } from "../../config/config-doubts.ts";
-import { Want } from "../../contract/schemas/status.ts";
+import { untilAborted } from "../../../storage/queues.ts";
+import type { SettingWarning } from "../../config/setting-warnings.ts";
+import { StatusProblem } from "../../contract/schemas/status.ts";
 import { JsonFile } from "../../system/json-file.ts";
 import type { Log } from "../../system/log.ts";
 import type { NotifyHook } from "./notify-hook.ts";
@@ -19,7 +19,7 @@ export type NotifierDeps = {
   hook: NotifyHook;
   log: Pick<Log, "warn">;
   nowMs(): number;
-  wants(): Promise<readonly Want[]>;
+  wants(): Promise<readonly StatusProblem[]>;
   /** The names of the members that this host does not hear now. */
   unheardHosts(): Promise<ReadonlySet<string>>;
   /** The ids of the other hosts that are alive. */
@@ -36,7 +36,7 @@ const StoredNotice = z.object({
     details: Details,
     delayMs: z.number(),
     endDelayMs: z.number(),
-    entry: Want,
+    entry: StatusProblem,
   }),
   last: z.object({ event: z.enum(["appeared", "ended"]), details: Details, atMs: z.number() }).optional(),
   owedAtMs: z.number().optional(),
@@ -57,7 +57,7 @@ export class Notifier {
   readonly #file: JsonFile<z.infer<typeof Stored>>;
   readonly #stopping = new AbortController();
   /** Undefined while this host has no hook. */
-  #notices: Notices<Want> | undefined;
+  #notices: Notices<StatusProblem> | undefined;
   #storedState = "";
   #failure: string | undefined;
   #timer: NodeJS.Timeout | undefined;
@@ -95,7 +95,7 @@ export class Notifier {
   }
 
   /** Returns the hook's last failure for `status`, until the hook succeeds. */
-  doubts(): Doubt[] {
+  warnings(): SettingWarning[] {
     if (this.#failure === undefined) return [];
     return [
       {
@@ -130,13 +130,13 @@ export class Notifier {
     const signal = AbortSignal.any([this.#stopping.signal, AbortSignal.timeout(STATUS_TIMEOUT_MS)]);
     // Read the hosts first: the problems of a host that returns in between are still missing from `status`.
     const unheard = await untilAborted(this.#deps.unheardHosts(), signal);
-    const wants = await untilAborted(this.#deps.wants(), signal);
-    notices.observe(problemsOf(wants), ({ host = "" }) => unheard.has(host), nowMs());
+    const problems = await untilAborted(this.#deps.wants(), signal);
+    notices.observe(problemsOf(problems), ({ host = "" }) => unheard.has(host), nowMs());
     await this.#store(notices);
     if (notices.claim(nowMs())) await this.#send(notices);
   }
 
-  async #send(notices: Notices<Want>): Promise<void> {
+  async #send(notices: Notices<StatusProblem>): Promise<void> {
     const { hook, nowMs } = this.#deps;
     const { signal } = this.#stopping;
     const reports = await untilAborted(this.#reports(), signal);
@@ -161,7 +161,7 @@ export class Notifier {
   }
 
   /** Writes the file only for a new message or debt: the sentences of open problems change all the time. */
-  async #store(notices: Notices<Want>): Promise<void> {
+  async #store(notices: Notices<StatusProblem>): Promise<void> {
     const stored = notices.stored();
     const state = JSON.stringify(
       stored.map(({ problem, last, owedAtMs, returnedAtMs }) => [

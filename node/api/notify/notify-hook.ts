@@ -2,12 +2,12 @@
 
 import { join } from "node:path";
 import type { NoticeEvent } from "../../../protocol/notices.ts";
-import type { Want } from "../../contract/api.ts";
+import type { StatusProblem } from "../../contract/api.ts";
 import { hookExists, runHook } from "../../system/hooks/run-hook.ts";
 import type { Log } from "../../system/log.ts";
 import { printable } from "../../system/printable.ts";
 
-export type Notification = { event: NoticeEvent; entry: Want } | { event: "test" };
+export type Notification = { event: NoticeEvent; entry: StatusProblem } | { event: "test" };
 
 export type NotifyHookOptions = { folder: string; timeoutMs: number; hostName: string };
 

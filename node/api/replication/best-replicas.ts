@@ -1,6 +1,6 @@
 /** Finds the replica from which each VM of a lost host is best adopted. */
 
-import { Lanes } from "../../../storage/turns.ts";
+import { Semaphore } from "../../../storage/queues.ts";
 import type { Api } from "../../contract/api.ts";
 import { namedHost } from "../../contract/named-host.ts";
 import { type Copy, compareCopies, isPassedOver } from "../../control/recovery/copies.ts";
@@ -30,7 +30,7 @@ export async function bestReplicas(deps: ApiDeps, query: string): Promise<Result
       members.filter((each) => !isHidden(each)),
       query,
     );
-  const lanes = new Lanes(ASKED_AT_ONCE);
+  const slots = new Semaphore(ASKED_AT_ONCE);
   const rowOf = async ({ domain, name }: (typeof claims)[number]): Promise<Result["domains"][number]> => {
     const { copies, silent } = await recovery.copies(domain);
     const best = bestOf(copies.filter((copy) => copy.host !== host));
@@ -39,7 +39,7 @@ export async function bestReplicas(deps: ApiDeps, query: string): Promise<Result
   };
   const own = claims.filter((claim) => claim.host === host && claim.state !== "gone");
   const sorted = own.sort((a, b) => (a.name < b.name ? -1 : 1));
-  const domains = await Promise.all(sorted.map((claim) => lanes.run(() => rowOf(claim))));
+  const domains = await Promise.all(sorted.map((claim) => slots.run(() => rowOf(claim))));
   return { host, hostName, state, domains };
 }
 

@@ -5,7 +5,7 @@ import { nameOfState } from "../../../protocol/points/kept.ts";
 import { presentPoint } from "../../../storage/metadata/point-repository.ts";
 import { hostPaths } from "../../config/host-paths.ts";
 import { KeptInDoubt } from "../../config/kept-in-doubt.ts";
-import type { Want } from "../../contract/api.ts";
+import type { StatusProblem } from "../../contract/api.ts";
 import type { ApiDeps } from "../deps.ts";
 
 /** `isCertain`: the VM is known to lack the state's writes. */
@@ -43,7 +43,7 @@ export function newerCopies({
 }: {
   hostName: string;
   later?: readonly LaterState[];
-}): Want[] {
+}): StatusProblem[] {
   const timeOf = (ms: number): string => `${new Date(ms).toISOString().slice(0, 16).replace("T", " ")} UTC`;
   return later.map(({ name, point, atMs, untilMs, isCertain }) => ({
     code: "COPY_NEWER",

@@ -6,7 +6,7 @@
 import { toType } from "../../../protocol/command-text.ts";
 import { messageOf } from "../../../protocol/errors.ts";
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
-import { untilAborted } from "../../../storage/turns.ts";
+import { untilAborted } from "../../../storage/queues.ts";
 import type { Api, ApiHandlers, Protection } from "../../contract/api.ts";
 import { namedHost } from "../../contract/named-host.ts";
 import { pointsText } from "../../contract/replication-notes.ts";

@@ -1,6 +1,6 @@
 /** Reports wrong clocks for `status`. A host refuses the records of another host whose clock is far ahead. */
 
-import type { Want } from "../../contract/api.ts";
+import type { StatusProblem } from "../../contract/api.ts";
 import { named, roughly } from "../words.ts";
 
 export type ClockFacts = {
@@ -20,10 +20,10 @@ export function wrongClocks({
   hostName: string;
   now: Date;
   clock?: ClockFacts;
-}): Want[] {
-  const wants: Want[] = [];
+}): StatusProblem[] {
+  const problems: StatusProblem[] = [];
   if (!clock.isSet) {
-    wants.push({
+    problems.push({
       code: "CLOCK_WRONG",
       isUrgent: false,
       host: hostName,
@@ -35,7 +35,7 @@ export function wrongClocks({
     const names = named(clock.ahead.map((each) => each.hostName));
     const least = Math.min(...clock.ahead.map(({ seconds }) => seconds));
     const isOne = clock.ahead.length === 1;
-    wants.push({
+    problems.push({
       code: "CLOCK_WRONG",
       isUrgent: true,
       host: hostName,
@@ -43,5 +43,5 @@ export function wrongClocks({
       remedy: `\`date\` on each host says which clock is wrong; ${SET_IT} there sets it`,
     });
   }
-  return wants;
+  return problems;
 }

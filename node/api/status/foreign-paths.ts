@@ -1,7 +1,7 @@
 /** Reports the paths of this host's replicas that lead to other data by now (architecture.md rule 11). */
 
 import type { DomainRow } from "../../contract/api.ts";
-import type { Want } from "../../contract/schemas/status.ts";
+import type { StatusProblem } from "../../contract/schemas/status.ts";
 
 export function foreignPaths({
   domains,
@@ -9,9 +9,9 @@ export function foreignPaths({
 }: {
   domains: readonly Pick<DomainRow, "name" | "foreignPaths">[];
   hostName: string;
-}): Want[] {
+}): StatusProblem[] {
   return domains.flatMap(({ name, foreignPaths: paths = [] }) =>
-    paths.map(({ disk, path, reason, isForgotten }): Want => {
+    paths.map(({ disk, path, reason, isForgotten }): StatusProblem => {
       const fate = isForgotten ? "has forgotten that path" : "leaves it alone";
       const remedy = isForgotten
         ? `nothing: the disk has got another file on ${host}, and this note ends after a week`

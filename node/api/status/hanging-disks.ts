@@ -1,7 +1,7 @@
 /** Reports the disks and replicas on this host that do not answer. */
 
 import type { DomainRow } from "../../contract/api.ts";
-import type { Want } from "../../contract/schemas/status.ts";
+import type { StatusProblem } from "../../contract/schemas/status.ts";
 
 export function hangingDisks({
   domains,
@@ -9,9 +9,9 @@ export function hangingDisks({
 }: {
   domains: readonly Pick<DomainRow, "name" | "hostName" | "hangingDisks">[];
   hostName: string;
-}): Want[] {
+}): StatusProblem[] {
   return domains.flatMap(({ name, hostName: owner, hangingDisks: disks = [] }) =>
-    disks.map(({ disk, path }): Want => {
+    disks.map(({ disk, path }): StatusProblem => {
       const what =
         owner === host ? `the disk ${disk} of ${name}` : `the replica of the disk ${disk} of ${name}`;
       return {

@@ -4,7 +4,7 @@
  */
 
 import { toType } from "../../../protocol/command-text.ts";
-import type { DomainRow, MemberRow, ReplicaSummary, Want } from "../../contract/api.ts";
+import type { DomainRow, MemberRow, ReplicaSummary, StatusProblem } from "../../contract/api.ts";
 import { formerNames } from "../../contract/former-hosts.ts";
 import { lostAmong, NAMED_MAX } from "../failover/lost-hosts.ts";
 import type { ToldHealth } from "../health/cluster-health.ts";
@@ -18,7 +18,7 @@ type Facts = {
   isSingleCopy(domain: string): boolean;
 };
 
-export function missingReplicas({ members, domains, told, isSingleCopy }: Facts): Want[] {
+export function missingReplicas({ members, domains, told, isSingleCopy }: Facts): StatusProblem[] {
   const lost = lostAmong(members);
   const former = formerNames(members);
   const watched = domains.filter(({ host, state }) => state !== "gone" && !lost.has(host));
@@ -37,7 +37,7 @@ function getsWrites({ kind, generation }: ReplicaSummary, present: number): bool
   return kind === undefined ? generation >= present : kind === "replica";
 }
 
-function withoutCopy(domains: readonly DomainRow[]): Want[] {
+function withoutCopy(domains: readonly DomainRow[]): StatusProblem[] {
   const [first] = domains;
   if (first === undefined) return [];
   const isOnly = domains.length === 1;

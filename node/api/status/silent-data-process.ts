@@ -1,6 +1,6 @@
 /** Reports a data process that does not answer. Replication, migrations and the disks that it serves then stand still. */
 
-import type { Want } from "../../contract/api.ts";
+import type { StatusProblem } from "../../contract/api.ts";
 import { nodeErrorOf } from "../../errors/told-errors.ts";
 import type { ApiDeps } from "../deps.ts";
 import { NAMED_MAX } from "../failover/lost-hosts.ts";
@@ -27,7 +27,11 @@ type Facts = {
   domains: readonly { name: string; hostName: string }[];
 };
 
-export function silentDataProcess({ isDataSilent: isSilent, hostName: host, domains }: Facts): Want[] {
+export function silentDataProcess({
+  isDataSilent: isSilent,
+  hostName: host,
+  domains,
+}: Facts): StatusProblem[] {
   if (!isSilent) return [];
   // Other hosts repeat only the problems that name VMs.
   const own = domains.filter(({ hostName }) => hostName === host).map(({ name }) => name);

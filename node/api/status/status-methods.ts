@@ -3,7 +3,7 @@
 import { hostPaths } from "../../config/host-paths.ts";
 import type { Api, ApiHandlers, DomainRow, Happening, Migration, Status } from "../../contract/api.ts";
 import type { statusMethods } from "../../contract/methods/status.ts";
-import type { Health, WantCode } from "../../contract/schemas/status.ts";
+import type { Health, StatusProblemCode } from "../../contract/schemas/status.ts";
 import { NodeError } from "../../errors/errors.ts";
 import { Acknowledgements } from "../acknowledgements.ts";
 import type { LastBackups } from "../backups/last-backups.ts";
@@ -37,7 +37,7 @@ import { silentSources } from "./silent-sources.ts";
 import { failureText, type StatusFacts, statusOf } from "./status.ts";
 
 /** The problems that are left out of answers to other hosts. All other problems that name a VM are included. */
-const UNTOLD: ReadonlySet<WantCode> = new Set([
+const UNTOLD: ReadonlySet<StatusProblemCode> = new Set([
   // Each host finds these in the placement records.
   "DOMAIN_CONFLICT",
   "DOMAIN_CRASHED",
@@ -139,7 +139,7 @@ async function status(
     ...(await localFacts(deps, notices, domains)),
     failovers: await notices.failovers.ofCluster(),
     stateSeconds: since.of(domains),
-    doubts: await deps.doubts(),
+    warnings: await deps.warnings(),
     tried: await tried.all(),
     relays: await relayQuotas(deps),
     networks: networkRows(deps),
@@ -313,7 +313,7 @@ class StateClock {
 function ownHealth(facts: StatusFacts): Health {
   const wants = statusOf(facts)
     .wants.filter(({ code, domain, domains }) => !UNTOLD.has(code) && (domain ?? domains) !== undefined)
-    .map((want) => ({ ...want, says: want.says.slice(0, TEXT_LENGTH_MAX) }));
+    .map((problem) => ({ ...problem, says: problem.says.slice(0, TEXT_LENGTH_MAX) }));
   const replicated = facts.domains
     .flatMap(({ id: domain, generation, protection }) =>
       protection ? [{ domain, generation, protection }] : [],

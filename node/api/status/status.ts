@@ -3,7 +3,7 @@
 import { toType } from "../../../protocol/command-text.ts";
 import { DOMAINS_PER_HOST_MAX } from "../../../protocol/placement-table.ts";
 import type { VersionGap } from "../../../protocol/versions.ts";
-import type { Doubt } from "../../config/config-doubts.ts";
+import type { SettingWarning } from "../../config/setting-warnings.ts";
 import type {
   CopyCheck,
   DomainRow,
@@ -13,8 +13,8 @@ import type {
   NetworkRow,
   RelayQuota,
   Status,
+  StatusProblem,
   TriedCopy,
-  Want,
 } from "../../contract/api.ts";
 import type { Inventory } from "../../contract/schemas/hosts.ts";
 import { unlistedCount, unlistedNotice } from "../../contract/unlisted.ts";
@@ -22,7 +22,7 @@ import { NodeError } from "../../errors/errors.ts";
 import { joinAgain } from "../../errors/excluded-remedies.ts";
 import { backupProblems } from "../backups/last-backups.ts";
 import { olderStates } from "../domains/older-rows.ts";
-import { failoverWants } from "../failover/failover-notices.ts";
+import { failoverNotices } from "../failover/failover-notices.ts";
 import { stuckRestarts, unreadyRestarts } from "../failover/failover-problems.ts";
 import type { Failover } from "../failover/failovers.ts";
 import { lostAmong, lostHosts } from "../failover/lost-hosts.ts";
@@ -76,7 +76,7 @@ export type StatusFacts = {
   /** Pairs of hosts that cannot reach each other, and relays without which a VM would lose its lease. */
   weakWays?: readonly WeakWaysOfHost[];
   /** Warnings about settings of this host that are probably mistakes. */
-  doubts?: readonly Doubt[];
+  warnings?: readonly SettingWarning[];
   /** The recovery points on this host that are newer than the state that the VM's owner has. */
   later?: readonly LaterState[];
   /** The replicas' test boots: schedules and last results. */
@@ -85,8 +85,8 @@ export type StatusFacts = {
   checks?: readonly CopyCheck[];
   backups?: NonNullable<Status["backups"]>;
   networks?: readonly NetworkRow[];
-  ownNetworkProblems?: readonly Want[];
-  silentSources?: readonly Want[];
+  ownNetworkProblems?: readonly StatusProblem[];
+  silentSources?: readonly StatusProblem[];
   relays?: readonly RelayQuota[];
   runs?: readonly MaintenanceRun[];
   /** True if the cluster has excluded this host. */
@@ -145,15 +145,15 @@ export function statusOf(facts: StatusFacts): Status {
   };
 }
 
-function urgentFirst(wants: readonly Want[]): Want[] {
+function urgentFirst(wants: readonly StatusProblem[]): StatusProblem[] {
   return wants.toSorted((a, b) => Number(b.isUrgent) - Number(a.isUrgent));
 }
 
 /**
- * Each rule finds one kind of problem (`Want`). Problems are reported in the order of these rules, so the most urgent
+ * Each rule finds one kind of problem (`StatusProblem`). Problems are reported in the order of these rules, so the most urgent
  * come first. Other hosts report a problem too if it names a VM (`ownHealth`).
  */
-const RULES: readonly ((facts: StatusFacts) => Want[])[] = [
+const RULES: readonly ((facts: StatusFacts) => StatusProblem[])[] = [
   ({ isExcluded, hostName }) => {
     if (!isExcluded) return [];
     return [
@@ -213,7 +213,7 @@ const RULES: readonly ((facts: StatusFacts) => Want[])[] = [
   olderStates,
   newerCopies,
   stuckRestarts,
-  failoverWants,
+  failoverNotices,
   ({ domains, stateSeconds }) =>
     domains.flatMap(({ id, name, state, hostName, migration, restart }) => {
       if ((state !== "undecided" && state !== "suspended") || restart?.state === "cut-off") return [];
@@ -260,8 +260,8 @@ const RULES: readonly ((facts: StatusFacts) => Want[])[] = [
   fullRelays,
   takenPort,
   troubledMigrations,
-  ({ hostName, doubts = [] }) =>
-    doubts.map(({ found, costs, remedy }) => ({
+  ({ hostName, warnings = [] }) =>
+    warnings.map(({ found, costs, remedy }) => ({
       code: "SETTING_DOUBTFUL",
       isUrgent: true,
       host: hostName,
@@ -310,8 +310,8 @@ const RULES: readonly ((facts: StatusFacts) => Want[])[] = [
 ];
 
 /** Reports guests whose writes wait for free space. */
-function waitingGuests({ domains }: StatusFacts): Want[] {
-  return domains.flatMap(({ name, hostName, fullDisks }): Want[] => {
+function waitingGuests({ domains }: StatusFacts): StatusProblem[] {
+  return domains.flatMap(({ name, hostName, fullDisks }): StatusProblem[] => {
     if (fullDisks === undefined) return [];
     const full = named([...new Set(fullDisks.map(({ fullPath }) => fullPath))]);
     return [
@@ -327,27 +327,27 @@ function waitingGuests({ domains }: StatusFacts): Want[] {
   });
 }
 
-function savedInPart({ domains }: StatusFacts): Want[] {
+function savedInPart({ domains }: StatusFacts): StatusProblem[] {
   return domains.flatMap(({ name, hostName, saveWarnings = [] }) =>
-    saveWarnings.map(({ lacksDisk, ...words }): Want => {
+    saveWarnings.map(({ lacksDisk, ...words }): StatusProblem => {
       const code = lacksDisk ? "DISK_NOT_SAVED" : "SETTINGS_NOT_SAVED";
       return { code, isUrgent: lacksDisk, domain: name, host: hostName, ...words };
     }),
   );
 }
 
-function takenPort({ hostName, http }: StatusFacts): Want[] {
+function takenPort({ hostName, http }: StatusFacts): StatusProblem[] {
   if (http?.takenAddress === undefined) return [];
   const { message, remedy = "" } = new NodeError("HTTP_PORT_TAKEN", { address: http.takenAddress });
-  const want = { code: "HTTP_PORT_TAKEN", host: hostName } as const;
+  const entry = { code: "HTTP_PORT_TAKEN", host: hostName } as const;
   if (http.url === undefined) {
-    return [{ ...want, isUrgent: true, says: `${message[0]?.toUpperCase()}${message.slice(1)}`, remedy }];
+    return [{ ...entry, isUrgent: true, says: `${message[0]?.toUpperCase()}${message.slice(1)}`, remedy }];
   }
   const says = `Another program uses ${http.takenAddress}, so the page of ${hostName} is at ${http.url}`;
-  return [{ ...want, isUrgent: false, says }];
+  return [{ ...entry, isUrgent: false, says }];
 }
 
-function narrowPath({ hostName, narrowPaths = [] }: StatusFacts): Want[] {
+function narrowPath({ hostName, narrowPaths = [] }: StatusFacts): StatusProblem[] {
   if (narrowPaths.length === 0) return [];
   return [
     {
@@ -361,8 +361,8 @@ function narrowPath({ hostName, narrowPaths = [] }: StatusFacts): Want[] {
   ];
 }
 
-function troubledMigrations({ migrations, now }: StatusFacts): Want[] {
-  return migrations.flatMap((migration): Want[] => {
+function troubledMigrations({ migrations, now }: StatusFacts): StatusProblem[] {
+  return migrations.flatMap((migration): StatusProblem[] => {
     const { name, fromName, toName, state, linkLostAt, problem, domainIs, endedAt } = migration;
     const isOld = endedAt !== undefined && now.getTime() - Date.parse(endedAt) > DAY_MS;
     if (state === "failed" && !isOld) {

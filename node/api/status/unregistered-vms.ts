@@ -1,7 +1,7 @@
 /** Reports the VMs of libvirt and Xen that are not registered: nothing moves, replicates or backs them up. */
 
 import { toType } from "../../../protocol/command-text.ts";
-import type { MemberRow, Want } from "../../contract/api.ts";
+import type { MemberRow, StatusProblem } from "../../contract/api.ts";
 import type { Inventory } from "../../contract/schemas/hosts.ts";
 import { named } from "../words.ts";
 
@@ -11,8 +11,8 @@ type Facts = {
   isSingleCopy(domain: string): boolean;
 };
 
-export function unregisteredVms({ members, inventories, isSingleCopy }: Facts): Want[] {
-  return members.flatMap(({ host, hostName }): Want[] => {
+export function unregisteredVms({ members, inventories, isSingleCopy }: Facts): StatusProblem[] {
+  return members.flatMap(({ host, hostName }): StatusProblem[] => {
     const vms = inventories?.get(host)?.unregistered.filter(({ uuid }) => !isSingleCopy(uuid)) ?? [];
     const [first] = vms;
     if (first === undefined) return [];

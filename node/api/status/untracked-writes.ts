@@ -1,10 +1,10 @@
 /** Names the copies that a migration would have to compare, because some writes of their VM were not tracked. */
 
-import type { DomainRow, Want } from "../../contract/api.ts";
+import type { DomainRow, StatusProblem } from "../../contract/api.ts";
 import { named } from "../words.ts";
 
-export function untrackedWrites({ domains }: { domains: readonly DomainRow[] }): Want[] {
-  return domains.flatMap(({ name, hostName, untrusted, replicas, protection = [] }): Want[] => {
+export function untrackedWrites({ domains }: { domains: readonly DomainRow[] }): StatusProblem[] {
+  return domains.flatMap(({ name, hostName, untrusted, replicas, protection = [] }): StatusProblem[] => {
     if (untrusted === undefined) return [];
     // A first visit compares nothing. Nor does one to a recovery point since which all writes are known.
     const compared = replicas

@@ -1,6 +1,6 @@
 /** Finds the problems of hosts behind NAT, for `status`. */
 
-import type { Want } from "../../contract/api.ts";
+import type { StatusProblem } from "../../contract/api.ts";
 import { NAMED_MAX } from "../failover/lost-hosts.ts";
 import { singleRelayText } from "../ways/single-relays.ts";
 import type { WeakWaysOfHost } from "../ways/weak-ways.ts";
@@ -16,13 +16,13 @@ const REMEDIES: ReadonlyMap<string, string> = new Map([
 ]);
 
 /** Reports pairs of live hosts with no route for a migration. Lists each pair once, even if both report it. */
-export function missingWays({ weakWays = [] }: Facts): Want[] {
+export function missingWays({ weakWays = [] }: Facts): StatusProblem[] {
   const told = new Set<string>();
   return weakWays.flatMap(({ hostName: from, missing }) => {
     const fresh = missing.filter(({ hostName: to }) => !told.has(JSON.stringify([to, from])));
     for (const { hostName: to } of fresh) told.add(JSON.stringify([from, to]));
     return [...Map.groupBy(fresh, ({ reason }) => reason)].map(
-      ([reason, all]): Want => ({
+      ([reason, all]): StatusProblem => ({
         code: "NO_WAY",
         isUrgent: true,
         host: from,
@@ -33,10 +33,10 @@ export function missingWays({ weakWays = [] }: Facts): Want[] {
   });
 }
 
-export function singleRelayRisks({ weakWays = [] }: Facts): Want[] {
+export function singleRelayRisks({ weakWays = [] }: Facts): StatusProblem[] {
   return weakWays.flatMap(({ hostName, singleRelays }) =>
     singleRelays.map(
-      ({ relayName, domains }): Want => ({
+      ({ relayName, domains }): StatusProblem => ({
         code: "RESTART_NEEDS_RELAY",
         isUrgent: false,
         host: relayName,
@@ -48,7 +48,7 @@ export function singleRelayRisks({ weakWays = [] }: Facts): Want[] {
   );
 }
 
-export function closedPorts({ hostName, portsProblem }: Facts): Want[] {
+export function closedPorts({ hostName, portsProblem }: Facts): StatusProblem[] {
   if (portsProblem === undefined) return [];
   return [
     {

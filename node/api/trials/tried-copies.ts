@@ -1,7 +1,7 @@
 /** Lists the last test boots of replicas, and reports for `status` those that did not boot. */
 
 import { toType } from "../../../protocol/command-text.ts";
-import type { DomainRow, TriedCopy, Want } from "../../contract/api.ts";
+import type { DomainRow, StatusProblem, TriedCopy } from "../../contract/api.ts";
 import { isShort } from "../../control/commands/far-reading.ts";
 import type { ApiDeps } from "../deps.ts";
 
@@ -92,9 +92,9 @@ export class TriedCopies {
 }
 
 /** Reports replicas whose last test boot failed, and those whose scheduled test boot could not run. */
-export function untrustedCopies({ domains, tried = [] }: GuardedFacts): Want[] {
+export function untrustedCopies({ domains, tried = [] }: GuardedFacts): StatusProblem[] {
   const rows = new Map(tried.length === 0 ? [] : domains.map((row) => [row.id, row]));
-  return tried.flatMap(({ domain, name, hostName: host, schedule, last, problem }): Want[] => {
+  return tried.flatMap(({ domain, name, hostName: host, schedule, last, problem }): StatusProblem[] => {
     const row = rows.get(domain);
     if (schedule !== undefined && row?.hostName === host) return endedTrials(row, schedule, tried);
     const copy = `The replica of ${name} on ${host}`;
@@ -126,7 +126,7 @@ function endedTrials(
   { id, name, hostName: host, protection = [], replicas }: DomainRow,
   { everySeconds, expect, forSeconds }: NonNullable<TriedCopy["schedule"]>,
   tried: readonly TriedCopy[],
-): Want[] {
+): StatusProblem[] {
   if (tried.some((copy) => copy.domain === id && copy.hostName !== host && copy.schedule)) return [];
   const other = (protection[0] ?? replicas[0])?.hostName ?? "HOST";
   const again = toType`sojourn try ${name} --on ${other} --expect=${expect} --every ${everySeconds}s --for ${forSeconds}s`;
@@ -143,8 +143,8 @@ type GuardedFacts = {
 };
 
 /** Reports this host's VMs that would fail over to a replica that never had a test boot. */
-export function untriedRestarts({ domains, tried = [], self }: GuardedFacts): Want[] {
-  return domains.flatMap(({ id, name, host: owner, restart }): Want[] => {
+export function untriedRestarts({ domains, tried = [], self }: GuardedFacts): StatusProblem[] {
+  return domains.flatMap(({ id, name, host: owner, restart }): StatusProblem[] => {
     const host = restart?.state === "ready" ? restart.takesOver : undefined;
     if (host === undefined || owner !== self) return [];
     if (tried.some((copy) => copy.domain === id && copy.hostName === host && copy.last !== undefined))

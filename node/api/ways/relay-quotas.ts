@@ -1,6 +1,6 @@
 /** Reports how much of their monthly limits this host and its relays have used. */
 
-import type { RelayQuota, Want } from "../../contract/api.ts";
+import type { RelayQuota, StatusProblem } from "../../contract/api.ts";
 import { quotaWords } from "../../contract/network-words.ts";
 import { formatSize } from "../../system/sizes.ts";
 import { hostNameOf } from "../names.ts";
@@ -19,7 +19,7 @@ export async function relayQuotas(deps: WayDeps): Promise<RelayQuota[]> {
   return (await Promise.all(quotas)).flat();
 }
 
-export function fullRelays({ relays = [] }: { relays?: readonly RelayQuota[] }): Want[] {
+export function fullRelays({ relays = [] }: { relays?: readonly RelayQuota[] }): StatusProblem[] {
   return relays
     .filter(({ monthBytes, bytesMax }) => monthBytes >= bytesMax * WARNING_SHARE)
     .map((quota) => {

@@ -190,7 +190,7 @@ async function openNewest(folder: string, { examined, later, ...options }: Openi
     },
     images,
     checks,
-    notes: [...notes, ...doubtedTexts(list), ...checks.flatMap((check) => doubtsOf(folder, list, check))],
+    notes: [...notes, ...doubtedTexts(list), ...checks.flatMap((check) => warningsOf(folder, list, check))],
   };
 }
 
@@ -299,15 +299,15 @@ async function refuseDamaged(folder: string, options: FolderOptions): Promise<ne
 }
 
 /** Returns warnings about data that the restore cannot verify. */
-function doubtsOf(folder: string, { vbds }: BackupList, { file, unknownBytes }: FileCheck): string[] {
+function warningsOf(folder: string, { vbds }: BackupList, { file, unknownBytes }: FileCheck): string[] {
   if (unknownBytes === 0) return [];
-  const doubts = [`${formatSize(unknownBytes)} of ${file} have no checksums, so damage there is not found`];
+  const warnings = [`${formatSize(unknownBytes)} of ${file} have no checksums, so damage there is not found`];
   const { asWritten } = vbds.find((image) => image.file === file) ?? {};
   if (asWritten !== undefined && asWritten !== stampOf(join(folder, file)))
-    doubts.push(
+    warnings.push(
       `${file} has a different time or size than when the backup wrote it: it is a copy, or another program has changed it`,
     );
-  return doubts;
+  return warnings;
 }
 
 function refuse(folder: string, reason: string, remedy: string): never {

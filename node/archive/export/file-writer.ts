@@ -4,7 +4,7 @@ import { rm } from "node:fs/promises";
 import { isDeepStrictEqual } from "node:util";
 import { errnoOf } from "../../../storage/errors.ts";
 import { type Reserve, spaceAt } from "../../../storage/files/free-space.ts";
-import { Turns } from "../../../storage/turns.ts";
+import { SerialQueue } from "../../../storage/queues.ts";
 import type { ExportTarget } from "../../data/export/file-link.ts";
 import {
   type Contents,
@@ -41,7 +41,7 @@ const TORN_BYTES_MAX = SYNC_BYTES + 2 * PIECES_MAX * PIECE_BYTES_MAX;
 export class FileWriter implements ExportTarget {
   readonly #path: string;
   readonly #options: WriterOptions;
-  readonly #turns = new Turns();
+  readonly #queue = new SerialQueue();
   #passphrase: string | undefined;
   #file: PartedFile | undefined;
   #records: Records | undefined;
@@ -221,7 +221,7 @@ export class FileWriter implements ExportTarget {
   }
 
   async close(): Promise<void> {
-    await this.#turns.idle();
+    await this.#queue.idle();
     await this.#file?.close();
   }
 
@@ -251,7 +251,7 @@ export class FileWriter implements ExportTarget {
 
   /** Runs one step after the other. After a failure none runs: it would leave a gap in the file. */
   #run<T>(step: () => Promise<T>): Promise<T> {
-    return this.#turns.run(async () => {
+    return this.#queue.run(async () => {
       try {
         if (this.#failure === undefined) return await step();
       } catch (error) {

@@ -11,10 +11,10 @@ import { join, resolve } from "node:path";
 import { type NodeConfig, parseConfig } from "../../config/config.ts";
 import { loadConfig } from "../../config/config-file.ts";
 import { configFile } from "../../config/data-folder.ts";
-import { doubtsOfHooks } from "../../config/hooks-folder.ts";
+import { warningsOfHooks } from "../../config/hooks-folder.ts";
 import { hostPaths } from "../../config/host-paths.ts";
 import { parseListen } from "../../config/listen.ts";
-import { doubtsOfPrograms } from "../../config/open-programs.ts";
+import { warningsOfPrograms } from "../../config/open-programs.ts";
 import { ControlClient } from "../../contract/client.ts";
 import { NodeError } from "../../errors/errors.ts";
 import { marksFolder } from "../../hypervisors/marks.ts";
@@ -80,9 +80,11 @@ export async function examineHost(
   return [
     examineNode(process.versions.node),
     ...findings,
-    ...(await doubtsOfHooks(config)).map((doubt): Finding => ({ what: "hooks", state: "limited", ...doubt })),
-    ...(await doubtsOfPrograms(config)).map(
-      (doubt): Finding => ({ what: "programs", state: "limited", ...doubt }),
+    ...(await warningsOfHooks(config)).map(
+      (warning): Finding => ({ what: "hooks", state: "limited", ...warning }),
+    ),
+    ...(await warningsOfPrograms(config)).map(
+      (warning): Finding => ({ what: "programs", state: "limited", ...warning }),
     ),
     { what: "daemon", state: "ok", found: daemon },
     ...storage,
@@ -120,9 +122,9 @@ export function examineNode(version: string): Finding {
 async function readConfig(dataDir: string): Promise<{ config: NodeConfig; findings: Finding[] }> {
   const what = "configuration";
   try {
-    const { config, doubts, hasFile } = await loadConfig(dataDir);
-    if (doubts.length > 0)
-      return { config, findings: doubts.map((doubt) => ({ what, state: "limited", ...doubt })) };
+    const { config, warnings, hasFile } = await loadConfig(dataDir);
+    if (warnings.length > 0)
+      return { config, findings: warnings.map((warning) => ({ what, state: "limited", ...warning })) };
     if (hasFile) return { config, findings: [{ what, state: "ok", found: configFile(dataDir) }] };
     const none: Finding = { what, state: "ok", found: "none: the defaults apply", remedy: "sojourn init" };
     return { config, findings: [none] };

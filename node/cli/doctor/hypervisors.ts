@@ -9,7 +9,7 @@ import type { HypervisorKind } from "../../hypervisors/hypervisor.ts";
 import { libbpf } from "../../hypervisors/kernel/libbpf.ts";
 import { hasLibvirt } from "../../hypervisors/libvirt/elsewhere.ts";
 import { canLimitQemu } from "../../hypervisors/qemu/limits.ts";
-import { type Guarding, guardingOf } from "../../hypervisors/qemu/sandbox.ts";
+import { type Sandboxing, sandboxingOf } from "../../hypervisors/qemu/sandbox.ts";
 import {
   isOlder,
   QEMU_EMULATING_MIN,
@@ -338,24 +338,24 @@ type Options = Pick<NodeConfig["qemu"], "executable" | "user">;
  */
 export async function examineSandbox(
   qemu: Options,
-  ask: (options: Options) => Promise<Guarding> = guardingOf,
+  ask: (options: Options) => Promise<Sandboxing> = sandboxingOf,
 ): Promise<Finding> {
   const what = "QEMU's sandbox";
-  let guarding: Guarding;
+  let sandboxing: Sandboxing;
   try {
-    guarding = await ask(qemu);
+    sandboxing = await ask(qemu);
   } catch (error) {
     const hasReason = error instanceof HypervisorError && "reason" in error.detail;
     const found = hasReason ? error.detail.reason : String(error);
     const remedy = "correct qemu.user in config.json";
     return { what, state: "missing", found, costs: "QEMU VMs cannot run here", remedy };
   }
-  const { guard, lacks, remedy = "" } = guarding;
+  const { sandbox, lacks, remedy = "" } = sandboxing;
   if (lacks !== undefined) {
     const costs = "a guest that breaks out of QEMU has more access to this host than necessary";
     return { what, state: "limited", found: `QEMU runs without ${lacks}`, costs, remedy };
   }
-  if (guard === undefined) return { what, state: "ok", found: "QEMU runs as the daemon's user" };
+  if (sandbox === undefined) return { what, state: "ok", found: "QEMU runs as the daemon's user" };
   const who = qemu.user === undefined ? "a user of its own for each VM" : `the user ${qemu.user}`;
   const limits = canLimitQemu()
     ? "and limits of memory"

@@ -3,7 +3,7 @@
 import { existsSync, readFileSync } from "node:fs";
 import { join } from "node:path";
 import { messageOf } from "../../../protocol/errors.ts";
-import { untilAborted } from "../../../storage/turns.ts";
+import { untilAborted } from "../../../storage/queues.ts";
 import { HypervisorError } from "../../hypervisors/errors.ts";
 import type { LibvirtHostOptions } from "../../hypervisors/libvirt/config.ts";
 import { HOOK_PATH, hasHook, hasLibvirt, hookText } from "../../hypervisors/libvirt/elsewhere.ts";

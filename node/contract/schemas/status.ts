@@ -8,7 +8,7 @@ import { Protection } from "./replication.ts";
 import { Count, GenerationNumber, Time } from "./values.ts";
 
 /** The kinds of problems. Alerts of a monitoring system use the same codes. */
-export const WantCode = z.enum([
+export const StatusProblemCode = z.enum([
   "DOMAIN_CONFLICT",
   "HOST_TWICE",
   "HOST_EXCLUDED",
@@ -67,11 +67,11 @@ export const WantCode = z.enum([
   "HOST_IN_MAINTENANCE",
   "RULE_BROKEN",
 ]);
-export type WantCode = z.infer<typeof WantCode>;
+export type StatusProblemCode = z.infer<typeof StatusProblemCode>;
 
 /** A problem that people should look at. */
-export const Want = z.strictObject({
-  code: WantCode,
+export const StatusProblem = z.strictObject({
+  code: StatusProblemCode,
   isUrgent: z.boolean(),
   says: z.string().describe("one sentence: what is so, and what follows from it"),
   remedy: z.string().describe("what to do, as a command where there is one").exactOptional(),
@@ -83,7 +83,7 @@ export const Want = z.strictObject({
     .describe("if this is about several VMs: the names of the first 100")
     .exactOptional(),
 });
-export type Want = z.infer<typeof Want>;
+export type StatusProblem = z.infer<typeof StatusProblem>;
 
 /** A part of `Health`. `problems`: `wants`, and the checks that have found something. */
 export const HealthPart = z.enum(["problems", "replicated", "checks"]);
@@ -92,7 +92,7 @@ export type HealthPart = z.infer<typeof HealthPart>;
 /** A host's report on the health of its VMs, and of the replicas that it keeps. */
 export const Health = z.strictObject({
   wants: z
-    .array(Want.extend({ code: z.string().describe("a later version may have more codes") }))
+    .array(StatusProblem.extend({ code: z.string().describe("a later version may have more codes") }))
     .readonly()
     .describe("the urgent ones first"),
   replicated: z
@@ -116,7 +116,7 @@ export type Health = z.infer<typeof Health>;
 export const Status = z.strictObject({
   isFine: z.boolean().describe("false while something urgent is in wants"),
   sentence: z.string(),
-  wants: z.array(Want).readonly().describe("the most urgent first"),
+  wants: z.array(StatusProblem).readonly().describe("the most urgent first"),
   relays: z
     .array(RelayQuota)
     .readonly()

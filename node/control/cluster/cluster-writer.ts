@@ -3,7 +3,7 @@
 import { messageOf } from "../../../protocol/errors.ts";
 import type { MemberList } from "../../../protocol/members/member-list.ts";
 import type { OperatorList } from "../../../protocol/members/operator.ts";
-import type { Turns } from "../../../storage/turns.ts";
+import type { SerialQueue } from "../../../storage/queues.ts";
 import { NodeError } from "../../errors/errors.ts";
 import type { Clock } from "../../system/clock.ts";
 import type { Log } from "../../system/log.ts";
@@ -22,12 +22,12 @@ export type ClusterState = {
   operator: OperatorList | undefined;
 };
 
-type WriterDeps = { file: string; clock: Clock; log: Log; notes: ClusterNotes; turns: Turns };
+type WriterDeps = { file: string; clock: Clock; log: Log; notes: ClusterNotes; queue: SerialQueue };
 type Change = Pick<ClusterChange, "operator">;
 
 const RETRY_MS = 1000;
 
-/** Call `write` and `writeOrRetry` only from a task of the queue `turns`. */
+/** Call `write` and `writeOrRetry` only from a task of the queue `queue`. */
 export class ClusterWriter {
   readonly #deps: WriterDeps;
   /** The state that has taken effect but could not be written yet; undefined if the files are up to date. */
@@ -87,7 +87,7 @@ export class ClusterWriter {
   }
 
   #retry(): Promise<void> {
-    return this.#deps.turns.run(async () => {
+    return this.#deps.queue.run(async () => {
       if (this.#unwritten !== undefined) await this.writeOrRetry(this.#unwritten.state, {});
     });
   }

@@ -19,7 +19,7 @@ import {
   type Statement,
 } from "../../../protocol/members/statement.ts";
 import { hostNameOrId } from "../../../protocol/names.ts";
-import { Turns } from "../../../storage/turns.ts";
+import { SerialQueue } from "../../../storage/queues.ts";
 import { NodeError } from "../../errors/errors.ts";
 import type { Clock } from "../../system/clock.ts";
 import type { Log } from "../../system/log.ts";
@@ -71,7 +71,7 @@ export type ClusterDeps = {
 export class Cluster {
   readonly #deps: ClusterDeps;
   readonly #notes: ClusterNotes;
-  readonly #turns = new Turns();
+  readonly #queue = new SerialQueue();
   readonly #writer: ClusterWriter;
   readonly #listeners = new Set<(change: ClusterChange) => void>();
   #state: ClusterState | undefined;
@@ -79,7 +79,7 @@ export class Cluster {
   private constructor(deps: ClusterDeps, notes: ClusterNotes, state: ClusterState | undefined) {
     this.#deps = deps;
     this.#notes = notes;
-    this.#writer = new ClusterWriter({ ...deps, notes, turns: this.#turns });
+    this.#writer = new ClusterWriter({ ...deps, notes, queue: this.#queue });
     this.#state = state;
   }
 
@@ -160,7 +160,7 @@ export class Cluster {
    * already.
    */
   create(described: Described): Promise<boolean> {
-    return this.#turns.run(async () => {
+    return this.#queue.run(async () => {
       if (this.#state !== undefined) return false;
       const nonce = randomBytes(16).toString("hex");
       const genesis = await this.#sign({ kind: "genesis", by: this.self, nonce, ...described });
@@ -180,7 +180,7 @@ export class Cluster {
    * host as a member.
    */
   adopt(given: Membership, expected: { cluster: string; inviter: string }): Promise<void> {
-    return this.#turns.run(async () => {
+    return this.#queue.run(async () => {
       this.refuseJoining(expected.cluster);
       const refuse = (reason: string) => new NodeError("JOIN_REFUSED", { host: expected.inviter, reason });
       let state: ClusterState;
@@ -244,7 +244,7 @@ export class Cluster {
     madeBy?: string;
     isAdmin?: true;
   }): Promise<{ token: string; id: string; expiresAtMs: number }> {
-    return this.#turns.run(async () => {
+    return this.#queue.run(async () => {
       const state = this.#needed();
       const madeAtMs = this.#now();
       const secret = randomBytes(SECRET_SIZE);
@@ -269,7 +269,7 @@ export class Cluster {
 
   /** Withdraws one open invitation, or all. Returns their number. Throws CLUSTER_NONE, USAGE. */
   withdraw(id: string): Promise<number> {
-    return this.#turns.run(async () => {
+    return this.#queue.run(async () => {
       const state = this.#needed();
       const open = this.invitations();
       const invitations = withoutInvitation(open, id);
@@ -283,7 +283,7 @@ export class Cluster {
    * disk when this resolves. Throws JOIN_REFUSED.
    */
   redeem(keyId: Uint8Array, host: string, described: Described): Promise<Membership> {
-    return this.#turns.run(async () => {
+    return this.#queue.run(async () => {
       const state = this.#needed();
       const { list, secrets } = state;
       const refuse = (reason: string) => new NodeError("JOIN_REFUSED", { host: this.self, reason });
@@ -316,7 +316,7 @@ export class Cluster {
     host: string,
     options: { reason: string; withAdmitted: boolean; signed?: readonly Uint8Array[] },
   ): Promise<void> {
-    return this.#turns.run(async () => {
+    return this.#queue.run(async () => {
       const state = this.#needed();
       const { list, operator } = state;
       if (list.revoked().has(host)) return;
@@ -348,7 +348,7 @@ export class Cluster {
     statements: readonly Uint8Array[],
     { from, replace = false }: { from?: string; replace?: boolean },
   ): Promise<{ refused: readonly string[] }> {
-    return this.#turns.run(async () => {
+    return this.#queue.run(async () => {
       const state = this.#needed();
       const kept = replace ? undefined : state.operator;
       const operator = kept ?? followed(statements, { cluster: state.list.cluster, self: this.self });
@@ -374,7 +374,7 @@ export class Cluster {
    * `overlapMs`. Throws CLUSTER_NONE.
    */
   rotateSecret(overlapMs: number): Promise<{ epoch: number; othersEndAtMs: number }> {
-    return this.#turns.run(async () => {
+    return this.#queue.run(async () => {
       const state = this.#needed();
       const next = state.secrets.next(randomBytes(SECRET_SIZE), Math.ceil(this.#now() + overlapMs));
       state.secrets.add(next);
@@ -386,7 +386,7 @@ export class Cluster {
 
   /** Publishes this host's name and addresses if they differ from those in the member list. */
   renew({ name, addresses }: Described): Promise<void> {
-    return this.#turns.run(async () => {
+    return this.#queue.run(async () => {
       const { list } = this.#state ?? {};
       const listed = list?.members().get(this.self);
       if (this.#state === undefined || list === undefined || listed === undefined) return;
@@ -415,7 +415,7 @@ export class Cluster {
     items: readonly Uint8Array[],
     { from, by }: { from: string; by: HeardBy },
   ): Promise<Learned> {
-    return this.#turns.run(async () => {
+    return this.#queue.run(async () => {
       const state = this.#state;
       if (state === undefined) return { added: 0, refused: [], wrong: 0 };
       const { added, refused, wrong } = state.list.add(items);
@@ -434,7 +434,7 @@ export class Cluster {
   }
 
   learnSecrets(items: readonly Uint8Array[], from: string): Promise<{ refused: readonly string[] }> {
-    return this.#turns.run(async () => {
+    return this.#queue.run(async () => {
       const state = this.#state;
       const refused: string[] = [];
       if (state === undefined) return { refused };

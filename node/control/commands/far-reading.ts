@@ -6,7 +6,7 @@
 
 import { z } from "zod";
 import { messageOf } from "../../../protocol/errors.ts";
-import { Lanes, untilAborted } from "../../../storage/turns.ts";
+import { Semaphore, untilAborted } from "../../../storage/queues.ts";
 import type { Answerer } from "../../contract/answerer.ts";
 import type { Api, ReadableMethod } from "../../contract/api.ts";
 import { API_METHODS, methodOf } from "../../contract/methods.ts";
@@ -74,7 +74,7 @@ type ReaderDeps = { links: Pick<Links, "connect" | "existing">; nameOf(host: str
 
 export class FarReader {
   readonly #deps: ReaderDeps;
-  readonly #dials = new Lanes(DIALS_AT_ONCE);
+  readonly #dials = new Semaphore(DIALS_AT_ONCE);
 
   constructor(deps: ReaderDeps) {
     this.#deps = deps;

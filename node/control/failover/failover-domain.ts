@@ -24,7 +24,7 @@ import {
   mayTell,
 } from "../../../protocol/failover/trust.ts";
 import type { Invitation } from "../../../storage/metadata/guard-repository.ts";
-import { Turns } from "../../../storage/turns.ts";
+import { SerialQueue } from "../../../storage/queues.ts";
 import { type Ballot, isVote, signVote } from "../recovery/votes.ts";
 import type { FailoverDeps } from "./failover-deps.ts";
 import type { FailoverLink } from "./failover-link.ts";
@@ -48,7 +48,7 @@ export const FAREWELL_MS = 4_000;
 export class FailoverDomain {
   readonly id: string;
   readonly #deps: FailoverDomainDeps;
-  readonly #turns = new Turns();
+  readonly #queue = new SerialQueue();
   /** For each host: when it last granted this host's request for a lease. */
   readonly #grantedAtMs = new Map<string, number>();
   /** For each voter that has announced its shutdown: when it did. */
@@ -143,7 +143,7 @@ export class FailoverDomain {
 
   /** Whether `host` may invite this host to vote in a new failover group. */
   async mayInvite(host: string): Promise<boolean> {
-    return this.#turns.run(async () =>
+    return this.#queue.run(async () =>
       mayBeginGuard(this.#state, host, this.#knowledge(await this.#facts())),
     );
   }
@@ -164,7 +164,7 @@ export class FailoverDomain {
    * Reads the journal again, and passes `event` to the state machine. Rejects if the failover record cannot be stored.
    */
   async act(event: GuardEvent = { type: "tick" }): Promise<void> {
-    await this.#turns.run(() => {
+    await this.#queue.run(() => {
       this.#readAtMs = -Infinity;
       return this.#step(event);
     });
@@ -172,7 +172,7 @@ export class FailoverDomain {
 
   /** Asks for a lease now, without waiting for the next regular renewal. */
   async askNow(): Promise<void> {
-    await this.#turns.run(() => {
+    await this.#queue.run(() => {
       this.#state = { ...this.#state, askedAtMs: undefined };
       return this.#step({ type: "tick" });
     });
@@ -199,12 +199,12 @@ export class FailoverDomain {
 
   stop(): Promise<void> {
     this.#isStopped = true;
-    return this.#turns.idle();
+    return this.#queue.idle();
   }
 
   async #quietly(event: GuardEvent): Promise<Answer | undefined> {
     try {
-      return await this.#turns.run(() => this.#step(event));
+      return await this.#queue.run(() => this.#step(event));
     } catch (error) {
       this.#deps.log.error("the failover state of a VM cannot be read or saved", {
         domain: this.id,

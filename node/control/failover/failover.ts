@@ -13,7 +13,7 @@ import { type GuardRecord, timesIn } from "../../../protocol/failover/state.ts";
 import { isOffState } from "../../../protocol/travelling-state.ts";
 import type { GuardName } from "../../../storage/metadata/guard-repository.ts";
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
-import { Turns } from "../../../storage/turns.ts";
+import { SerialQueue } from "../../../storage/queues.ts";
 import { NodeError } from "../../errors/errors.ts";
 import type { Network } from "../../transport/network.ts";
 import {
@@ -67,7 +67,7 @@ export class Failover {
   };
   readonly #domains = new Map<string, FailoverDomain>();
   /** Serializes the changes of failover groups. */
-  readonly #changes = new Turns();
+  readonly #changes = new SerialQueue();
   /** The VMs whose failover group is being changed. */
   readonly #changing = new Set<string>();
   #startedAtMs = 0;

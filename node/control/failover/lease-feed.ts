@@ -6,7 +6,7 @@
 import { messageOf } from "../../../protocol/errors.ts";
 import { isGuarded, isOver, type Lease, leaseOf } from "../../../protocol/failover/guard.ts";
 import { timesIn } from "../../../protocol/failover/state.ts";
-import { Turns } from "../../../storage/turns.ts";
+import { SerialQueue } from "../../../storage/queues.ts";
 import type { LeaseStatus } from "../../ipc/lease-side.ts";
 import type { FailoverDeps } from "./failover-deps.ts";
 import type { FailoverDomain } from "./failover-domain.ts";
@@ -17,12 +17,12 @@ export type LeaseFeedDeps = FailoverDeps & {
 
 export class LeaseFeed {
   readonly #deps: LeaseFeedDeps;
-  readonly #turns = new Turns();
+  readonly #queue = new SerialQueue();
   /**
    * Changes of lease marks have their own queue, because they wait for disks and hypervisors. If renewals waited behind
    * them, the leases could expire, and all of this host's VMs with failover would be suspended.
    */
-  readonly #markTurns = new Turns();
+  readonly #markQueue = new SerialQueue();
   /** The lease state of each VM that needs a lease here; undefined until the data process has first answered. */
   #looks: ReadonlyMap<string, LeaseStatus> | undefined;
   /** `feed` does not change the marks of these VMs, because a command is doing that (see `leavingAlone`). */
@@ -87,9 +87,9 @@ export class LeaseFeed {
       this.#nextMarks = undefined;
       return this.#fitMarks();
     };
-    this.#next ??= this.#turns
+    this.#next ??= this.#queue
       .run(renew)
-      .then(() => (this.#nextMarks ??= this.#markTurns.run(fitMarks)))
+      .then(() => (this.#nextMarks ??= this.#markQueue.run(fitMarks)))
       .catch((error: unknown) =>
         this.#deps.log.debug("the data process takes no leases", { reason: messageOf(error) }),
       );
@@ -103,8 +103,8 @@ export class LeaseFeed {
   async leavingAlone<T>(domain: string, work: () => Promise<T>): Promise<T> {
     this.#leftAlone.add(domain);
     try {
-      await this.#turns.idle();
-      await this.#markTurns.idle();
+      await this.#queue.idle();
+      await this.#markQueue.idle();
       return await work();
     } finally {
       this.#leftAlone.delete(domain);

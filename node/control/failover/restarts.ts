@@ -3,7 +3,7 @@
 import { messageOf } from "../../../protocol/errors.ts";
 import { electionDue, isGuarded } from "../../../protocol/failover/guard.ts";
 import type { Election } from "../../../protocol/failover/state.ts";
-import { Turns } from "../../../storage/turns.ts";
+import { SerialQueue } from "../../../storage/queues.ts";
 import type { FailoverDeps } from "./failover-deps.ts";
 import type { FailoverDomain } from "./failover-domain.ts";
 import type { LeaseFeed } from "./lease-feed.ts";
@@ -32,7 +32,7 @@ type RestartsDeps = FailoverDeps & { feed: LeaseFeed; passedOver(domain: string)
 export class Restarts {
   readonly #deps: RestartsDeps;
   /** Guests start one by one, so that each start sees how much memory the previous guest has taken. */
-  readonly #turns = new Turns();
+  readonly #queue = new SerialQueue();
   readonly #attempts = new Map<string, Attempts>();
 
   constructor(deps: RestartsDeps) {
@@ -79,7 +79,7 @@ export class Restarts {
   async #restart(domain: FailoverDomain, attempts: Attempts): Promise<void> {
     // Copy the disks before taking a turn, so that other VMs do not wait for it.
     if (this.#due(domain) !== "boot") await this.#deps.data().recovery.setPointsAside(domain.id);
-    await this.#turns.run(async () => {
+    await this.#queue.run(async () => {
       await domain.act();
       const due = this.#due(domain);
       if (due !== undefined)

@@ -23,7 +23,7 @@ import {
 } from "../../../protocol/labels.ts";
 import { sourceOfArrival } from "../../../storage/metadata/arrival-source.ts";
 import type { Metadata } from "../../../storage/metadata/metadata.ts";
-import { KeyedLock } from "../../../storage/turns.ts";
+import { KeyedLock } from "../../../storage/queues.ts";
 import { LabelRecords, type LabelRecordsDeps } from "./label-records.ts";
 
 export type ClusterLabelsDeps = Omit<LabelRecordsDeps, "isObsolete" | "onChange"> & {

@@ -9,7 +9,7 @@ import { messageOf, quietly } from "../../../protocol/errors.ts";
 import { LABELS_PROTOCOL, type LabelRecord } from "../../../protocol/labels.ts";
 import { decodeExchange, encodeExchange, IDS_MAX } from "../../../protocol/members/exchange.ts";
 import type { Metadata } from "../../../storage/metadata/metadata.ts";
-import { Turns, untilAborted } from "../../../storage/turns.ts";
+import { SerialQueue, untilAborted } from "../../../storage/queues.ts";
 import type { Log } from "../../system/log.ts";
 import type { GossipMessage, GossipVerdict } from "../../transport/gossip.ts";
 import type { HostSigner } from "../../transport/host-signer.ts";
@@ -47,7 +47,7 @@ export class LabelRecords {
   readonly #subjects = new Map<string, Map<string, SignedLabels>>();
   readonly #byId = new Map<string, SignedLabels>();
   readonly #bytesByHost = new Map<string, number>();
-  readonly #writes = new Turns();
+  readonly #writes = new SerialQueue();
   readonly #exchange: Exchange;
   readonly #offences: OffenceLog;
   /** The cache of `#offered`. */

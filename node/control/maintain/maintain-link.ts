@@ -9,7 +9,7 @@ import { messageOf } from "../../../protocol/errors.ts";
 import type { Answer } from "../../../protocol/maintain/lock.ts";
 import type { HostRecord } from "../../../protocol/maintain/records.ts";
 import { holdsLock, openOrders } from "../../../protocol/maintain/runs.ts";
-import { untilAborted } from "../../../storage/turns.ts";
+import { untilAborted } from "../../../storage/queues.ts";
 import { Objection } from "../../contract/schemas/maintain.ts";
 import { NodeError } from "../../errors/errors.ts";
 import { JsonFile } from "../../system/json-file.ts";

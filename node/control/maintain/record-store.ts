@@ -3,7 +3,7 @@
 import { isDeepStrictEqual } from "node:util";
 import type { HostRecord } from "../../../protocol/maintain/records.ts";
 import { isFinished, type Records } from "../../../protocol/maintain/runs.ts";
-import { Turns } from "../../../storage/turns.ts";
+import { SerialQueue } from "../../../storage/queues.ts";
 import type { Signed } from "../cluster/signed-json.ts";
 
 export type StoredRecord = Signed<HostRecord>;
@@ -20,7 +20,7 @@ export type RecordStoreDeps = {
 
 export class RecordStore {
   readonly #deps: RecordStoreDeps;
-  readonly #writes = new Turns();
+  readonly #writes = new SerialQueue();
   #stored: ReadonlyMap<string, StoredRecord>;
 
   constructor(deps: RecordStoreDeps, loaded: readonly StoredRecord[]) {

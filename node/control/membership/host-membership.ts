@@ -27,7 +27,7 @@ import {
 import type { HostDescription, MemberRecord, MemberStatus } from "../../../protocol/membership/messages.ts";
 import { areTwins } from "../../../protocol/membership/twins.ts";
 import { decodeMessage, encodeMessage } from "../../../protocol/membership/wire.ts";
-import { Turns } from "../../../storage/turns.ts";
+import { SerialQueue } from "../../../storage/queues.ts";
 import type { Log } from "../../system/log.ts";
 import { replaceFile } from "../../system/replace-file.ts";
 import type { HostSigner, HostVerifier } from "../../transport/host-signer.ts";
@@ -108,7 +108,7 @@ export class HostMembership {
   #described: HostDescription | undefined;
   #intervals: NodeJS.Timeout[] = [];
   #seeking: NodeJS.Timeout | undefined;
-  readonly #turns = new Turns();
+  readonly #queue = new SerialQueue();
   #saidTwinAtMs = Number.NEGATIVE_INFINITY;
   #isStopped = false;
 
@@ -289,7 +289,7 @@ export class HostMembership {
     for (const timer of this.#timers.values()) clearTimeout(timer);
     this.#timers.clear();
     this.#channels.stop();
-    await this.#turns.idle();
+    await this.#queue.idle();
   }
 
   #receive(host: string, frame: Uint8Array): void {
@@ -359,7 +359,7 @@ export class HostMembership {
       case "refuted": {
         const { incarnation, by } = effect;
         log.info("this host was doubted, and has answered", { by });
-        void this.#turns.run(() => this.#save(incarnation));
+        void this.#queue.run(() => this.#save(incarnation));
         return;
       }
       case "offence": {

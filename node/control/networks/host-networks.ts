@@ -31,7 +31,7 @@ import {
 } from "../../../protocol/networks/roles.ts";
 import { overlap } from "../../../protocol/networks/subnets.ts";
 import type { Metadata } from "../../../storage/metadata/metadata.ts";
-import { Turns } from "../../../storage/turns.ts";
+import { SerialQueue } from "../../../storage/queues.ts";
 import type { NodeConfig } from "../../config/config.ts";
 import { hostPaths } from "../../config/host-paths.ts";
 import { parseListen } from "../../config/listen.ts";
@@ -94,7 +94,7 @@ export class HostNetworks {
   readonly #usage: NetworkUsage;
   readonly #hostName: string;
   readonly #probes: NetworkProbes;
-  readonly #turns = new Turns();
+  readonly #queue = new SerialQueue();
   /** By network: why and when this host failed as gateway or LAN uplink. */
   readonly #failures = new Map<string, { obstacle: Obstacle; atMs: number }>();
   /** By network: when this host noticed a second gateway that has had the role for longer. */
@@ -160,7 +160,7 @@ export class HostNetworks {
   async stop(): Promise<void> {
     this.#isRunning = false;
     clearInterval(this.#timer);
-    await this.#turns.idle();
+    await this.#queue.idle();
     this.#probes.keepOnly([]);
     this.#news?.close();
     this.#news = undefined;
@@ -239,7 +239,7 @@ export class HostNetworks {
    * members have applied it.
    */
   async change({ edit, check }: Change): Promise<void> {
-    await this.#turns.run(async () => {
+    await this.#queue.run(async () => {
       const wanted = await edit(this.records.own());
       this.#failures.clear();
       try {
@@ -273,7 +273,7 @@ export class HostNetworks {
     if (!isRoutine) this.#alertUntilTick = this.#ticks + ALERT.ticks;
     if (this.#waiting === undefined) {
       const care = { isThorough, isRoutine };
-      const done = this.#turns.run(async () => {
+      const done = this.#queue.run(async () => {
         this.#waiting = undefined;
         if (this.#isRunning) await this.#pass(care);
       });

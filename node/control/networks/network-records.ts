@@ -9,7 +9,7 @@ import { isDeepStrictEqual } from "node:util";
 import { z } from "zod";
 import { messageOf } from "../../../protocol/errors.ts";
 import { type HostRecord, NETWORKS_PROTOCOL, networksIn } from "../../../protocol/networks/records.ts";
-import { untilAborted } from "../../../storage/turns.ts";
+import { untilAborted } from "../../../storage/queues.ts";
 import { JsonFile } from "../../system/json-file.ts";
 import type { Log } from "../../system/log.ts";
 import type { HostSigner } from "../../transport/host-signer.ts";

@@ -1,6 +1,6 @@
 /** Asks one host about many VMs: the requests that are made in one turn of the event loop travel in one message. */
 
-import { Lanes, Turns } from "../../../storage/turns.ts";
+import { Semaphore, SerialQueue } from "../../../storage/queues.ts";
 import { BATCH_MAX, BatchAnswers, HostAsker, type Question } from "./host-requests.ts";
 import { HostRefusal } from "./request.ts";
 
@@ -14,8 +14,8 @@ const SINGLES_AT_ONCE = 8;
 
 export class BatchingAsker extends HostAsker {
   readonly #waiting: Waiting[] = [];
-  readonly #batches = new Turns();
-  readonly #singles = new Lanes(SINGLES_AT_ONCE);
+  readonly #batches = new SerialQueue();
+  readonly #singles = new Semaphore(SINGLES_AT_ONCE);
   /** Why the host did not answer. Later requests fail at once, or each would wait for its own timeout. */
   #silence: unknown;
 

@@ -8,7 +8,7 @@ import { LAYERS_MAX, layersOf, maskedHash, withHashes } from "../../../protocol/
 import { HOSTS_PROTOCOL, NAME_LENGTH_MAX, PROTOCOL_VERSION, VBDS_MAX } from "../../../protocol/limits.ts";
 import { hostNameOrId } from "../../../protocol/names.ts";
 import { ToldMove } from "../../../storage/metadata/forecast-repository.ts";
-import { Lanes } from "../../../storage/turns.ts";
+import { Semaphore } from "../../../storage/queues.ts";
 import { NodeError } from "../../errors/errors.ts";
 import type { Candidate, HostDifference, Needy, Probe } from "../../ipc/data-side.ts";
 import { HeldPoints } from "../../ipc/held-points.ts";
@@ -151,11 +151,11 @@ export type HostAnswers = {
 
 /** Answers other hosts' requests. An invalid request gets an error as its answer. */
 export function serveRequests(network: Network, answers: HostAnswers): Promise<void> {
-  const lanes = new Lanes(ANSWERED_AT_ONCE);
+  const slots = new Semaphore(ANSWERED_AT_ONCE);
   return answerOn(network, { protocol: HOSTS_PROTOCOL, question: Question }, async (peer, question) => {
     if (question.ask !== "batch") return answerTo(answers, peer, question);
     const all = question.questions.map((each) =>
-      lanes.run(() => answerOf(() => answerTo(answers, peer, Single.parse(each)))),
+      slots.run(() => answerOf(() => answerTo(answers, peer, Single.parse(each)))),
     );
     let bytes = 0;
     return (await Promise.all(all)).filter((answer) => {

@@ -15,7 +15,7 @@ import {
   VERSION_PROTOCOL,
   type VersionGap,
 } from "../../../protocol/versions.ts";
-import { Lanes, untilAborted } from "../../../storage/turns.ts";
+import { Semaphore, untilAborted } from "../../../storage/queues.ts";
 import { NodeError } from "../../errors/errors.ts";
 import { refusalOf } from "../../errors/peer-words.ts";
 import type { VersionVerdict } from "../../ipc/control-side.ts";
@@ -54,7 +54,7 @@ export class HostVersions {
   readonly #asking = new Map<string, Promise<void>>();
   readonly #surveyed = new Set<string>();
   readonly #joiners = new Map<string, Release>();
-  readonly #lanes = new Lanes(SURVEY.atOnce);
+  readonly #slots = new Semaphore(SURVEY.atOnce);
   readonly #started = Promise.withResolvers<void>();
   #onGap: (host: string) => Promise<void> = async () => undefined;
 
@@ -132,7 +132,7 @@ export class HostVersions {
       .slice(0, SURVEY.hostsMax)
       .map(({ host }) => {
         this.#surveyed.add(host);
-        return this.#lanes.run(() => this.#learn(host)).finally(() => this.#surveyed.delete(host));
+        return this.#slots.run(() => this.#learn(host)).finally(() => this.#surveyed.delete(host));
       });
     await untilAborted(Promise.all(asked), AbortSignal.timeout(SURVEY.waitMs)).catch(() => undefined);
     const hosts = Object.keys(this.#refused.read()).filter((host) => membership.isMember(host));

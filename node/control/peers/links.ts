@@ -9,7 +9,7 @@
 
 import { backOffMs } from "../../../protocol/back-off.ts";
 import { HOSTS_PROTOCOL } from "../../../protocol/limits.ts";
-import { untilAborted } from "../../../storage/turns.ts";
+import { untilAborted } from "../../../storage/queues.ts";
 import type { Clock } from "../../system/clock.ts";
 import { AddressMemory } from "../../transport/address-memory.ts";
 import type { KeyedNetwork } from "../../transport/key-ring.ts";

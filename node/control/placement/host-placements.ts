@@ -21,7 +21,7 @@ import {
 } from "../../../protocol/placement-messages.ts";
 import { FUTURE_MAX_MS, PlacementTable, type Verdict } from "../../../protocol/placement-table.ts";
 import type { Metadata } from "../../../storage/metadata/metadata.ts";
-import { Turns } from "../../../storage/turns.ts";
+import { SerialQueue } from "../../../storage/queues.ts";
 import { fitHeapTo, LARGE_HEAP_DOMAINS_MIN } from "../../system/large-heap.ts";
 import type { HostSigner, HostVerifier } from "../../transport/host-signer.ts";
 import type { KeyedNetwork } from "../../transport/key-ring.ts";
@@ -99,7 +99,7 @@ export class HostPlacements {
   #answered: (host: string) => void = () => {};
   #exchange: NodeJS.Timeout | undefined;
   #lastSeq = 0;
-  readonly #turns = new Turns();
+  readonly #queue = new SerialQueue();
   #isStopped = false;
   #measure: MeasureReplicas = async () => [];
 
@@ -117,7 +117,7 @@ export class HostPlacements {
     this.#disputes = new Disputes({
       ...deps,
       claims: (domain) => this.#table.claims(domain),
-      afterUpdates: (work) => this.#turns.run(work),
+      afterUpdates: (work) => this.#queue.run(work),
       renew: (domain) => this.#update(domain, { isRenewed: true }),
     });
     this.#offences = new OffenceLog(log, "placement");
@@ -167,7 +167,7 @@ export class HostPlacements {
     this.#news.stop();
     clearTimeout(this.#exchange);
     this.#disputes.stop();
-    await this.#turns.idle();
+    await this.#queue.idle();
     this.#channels.stop();
     await this.#stored.idle();
   }
@@ -283,7 +283,7 @@ export class HostPlacements {
     for (const { domain, state } of known) if (state === "crashed") this.#returned.add(domain);
     // A repair may have lost a VM's record, but kept its placement. That VM was not removed.
     if (this.#deps.metadata.repaired !== undefined) for (const domain of mine) this.#returned.add(domain);
-    await this.#turns.run(async () => {
+    await this.#queue.run(async () => {
       const own = await allOwnRecords(this.#deps.metadata);
       for (const domain of new Set([...mine, ...own.ids]))
         await this.#update(domain, { read: own.of(domain) });
@@ -318,7 +318,7 @@ export class HostPlacements {
    * because each record needs its own number.
    */
   update(domain: string): Promise<void> {
-    return this.#turns.run(() => this.#update(domain));
+    return this.#queue.run(() => this.#update(domain));
   }
 
   /** Compares this host's records with those of `host`. If they differ, the two hosts exchange what is missing. */

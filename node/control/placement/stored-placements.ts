@@ -2,7 +2,7 @@
 
 import type { Placement, SignedPlacement } from "../../../protocol/placement.ts";
 import type { Metadata } from "../../../storage/metadata/metadata.ts";
-import { Turns } from "../../../storage/turns.ts";
+import { SerialQueue } from "../../../storage/queues.ts";
 import type { Log } from "../../system/log.ts";
 
 /** The database writes this many records as one batch. More would delay the journal, which waits in the same queue. */
@@ -10,7 +10,7 @@ const AT_ONCE = 64;
 
 export class StoredPlacements {
   readonly #deps: { metadata: Pick<Metadata, "placements" | "domains">; log: Log };
-  readonly #turns = new Turns();
+  readonly #queue = new SerialQueue();
   /** The writes of placement records that have not begun, by VM and host. A later one replaces an earlier one. */
   readonly #pending = new Map<string, () => Promise<void>>();
 
@@ -65,12 +65,12 @@ export class StoredPlacements {
 
   /** Writes in the order of the calls. A record that could not be written comes back by gossip. */
   write(work: () => Promise<void>): void {
-    this.#turns
+    this.#queue
       .run(work)
       .catch((error: unknown) => this.#deps.log.warn("the location of a VM could not be saved", { error }));
   }
 
   async idle(): Promise<void> {
-    await this.#turns.idle();
+    await this.#queue.idle();
   }
 }

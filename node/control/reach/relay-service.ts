@@ -1,7 +1,7 @@
 /** Handles members' requests to use this host as a relay. `transport/meeting/relay.ts` then connects them. */
 
 import { messageOf } from "../../../protocol/errors.ts";
-import { untilAborted } from "../../../storage/turns.ts";
+import { untilAborted } from "../../../storage/queues.ts";
 import { reset } from "../../transport/meeting/sockets.ts";
 import type { Arrival } from "../../transport/meeting/tickets.ts";
 import type { ReachDeps, ReachOptions } from "./reach-deps.ts";

@@ -5,7 +5,7 @@ import type { Appointment, Arranger, Outcome, Tried } from "../../transport/meet
 import { endpointsOf } from "../../transport/meeting/targets.ts";
 import type { Connection } from "../../transport/network.ts";
 import type { ReachDeps, ReachOptions } from "./reach-deps.ts";
-import { type Arrange, Arranged, askOver, type Lane, type Obstacle } from "./requests.ts";
+import { type Arrange, Arranged, askOver, type Obstacle, type Purpose } from "./requests.ts";
 
 /** Hole punching fails 5 % of the time even where routers allow it, so give up only after two failures in a row. */
 const PUNCH_FAILURES_MAX = 2;
@@ -29,7 +29,7 @@ export class NoWay extends Error {
 }
 
 /** A request for a meeting. `mayRelay: false` allows only hole punching. `id` names a plain socket. */
-export type Wish = { lane: Lane; mayRelay?: boolean; id?: string };
+export type Wish = { lane: Purpose; mayRelay?: boolean; id?: string };
 
 /** Failed attempts at hole punching to a peer. `place`: both hosts' addresses at that time. */
 type FailedPunches = { count: number; atMs: number; place: string };

@@ -19,8 +19,8 @@ export const Addresses = z.array(z.string().max(512)).max(SEAT_ADDRESSES_MAX);
  * What a meeting is for. `control` and `data`: a connection of that network. `socket`: a plain socket for the control
  * process (`plain-sockets.ts`), which the relay treats like data, but stops last.
  */
-const Lane = z.enum(["control", "data", "socket"]);
-export type Lane = z.infer<typeof Lane>;
+const Purpose = z.enum(["control", "data", "socket"]);
+export type Purpose = z.infer<typeof Purpose>;
 
 /** A ticket, and the host's multiaddrs at which it can be presented. */
 export const NamedSeat = z.object({ ticket: Hex16, addresses: Addresses });
@@ -28,7 +28,7 @@ export type NamedSeat = z.infer<typeof NamedSeat>;
 
 const Rate = z.number().positive().optional();
 /** `id` names the plain socket that the meeting is for. */
-const about = { with: IdText, lane: Lane, punches: z.boolean(), id: Hex16.optional() };
+const about = { with: IdText, lane: Purpose, punches: z.boolean(), id: Hex16.optional() };
 
 const Arrange = z.object({ ask: z.literal("arrange"), ...about, mayRelay: z.boolean() });
 export type Arrange = z.infer<typeof Arrange>;

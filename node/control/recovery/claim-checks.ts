@@ -4,7 +4,7 @@
  */
 
 import type { Metadata } from "../../../storage/metadata/metadata.ts";
-import { Lanes } from "../../../storage/turns.ts";
+import { Semaphore } from "../../../storage/queues.ts";
 import type { Clock } from "../../system/clock.ts";
 import type { Log } from "../../system/log.ts";
 
@@ -29,7 +29,7 @@ export class ClaimChecks {
   readonly #quietUntilMs = new Map<string, number>();
   /** VMs that wait for a regular check. */
   readonly #due = new Set<string>();
-  readonly #lanes = new Lanes(CHECKS_AT_ONCE_MAX);
+  readonly #slots = new Semaphore(CHECKS_AT_ONCE_MAX);
   #timer: NodeJS.Timeout | undefined;
   #isStopped = false;
 
@@ -96,7 +96,7 @@ export class ClaimChecks {
       const nowMs = this.#deps.clock.nowMs();
       for (const id of free) {
         const ms = quietMs.get(id);
-        if (ms === undefined) void this.#lanes.run(() => this.#checkOne(id));
+        if (ms === undefined) void this.#slots.run(() => this.#checkOne(id));
         else {
           this.#due.delete(id);
           // If news of the VM came meanwhile, its entry is no longer 0. Then discard the result, which may be outdated.

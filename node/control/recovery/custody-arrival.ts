@@ -7,7 +7,7 @@
 
 import { setTimeout as pause } from "node:timers/promises";
 import { type CustodyCrypto, merged, type SignedCertificate } from "../../../protocol/custody.ts";
-import { arrivalDoubtOf } from "../../../protocol/custody-claim.ts";
+import { unprovedArrival } from "../../../protocol/custody-claim.ts";
 import { NOBODY } from "../../../protocol/recovery.ts";
 import type { Metadata } from "../../../storage/metadata/metadata.ts";
 import type { Clock } from "../../system/clock.ts";
@@ -54,32 +54,32 @@ export async function doubtOfArrival(
   const facts = { domain, source, self, recorded, keepers, known: await custody.chain(domain) };
   // First judge without any proof from the source. If this host's own records name the source as the VM's owner, that
   // is enough.
-  let doubt = judge(NOTHING_SHOWN, facts);
-  if (doubt === undefined) return undefined;
+  let unprovedReason = judge(NOTHING_SHOWN, facts);
+  if (unprovedReason === undefined) return undefined;
   const shown = await askSource(deps, { domain, host: source.owner });
   let all: ShownChain = shown ?? NOTHING_SHOWN;
-  doubt = shown === undefined ? "it did not send the VM's ownership history" : judge(all, facts);
+  unprovedReason = shown === undefined ? "it did not send the VM's ownership history" : judge(all, facts);
   const asked = new Set([self, source.owner, NOBODY]);
   let giver = recorded?.owner;
-  while (doubt !== undefined && giver !== undefined && !asked.has(giver) && isMember(giver)) {
+  while (unprovedReason !== undefined && giver !== undefined && !asked.has(giver) && isMember(giver)) {
     if (asked.size >= GIVERS_MAX + 3) break;
     asked.add(giver);
     const told = await custody.shownBy(giver, domain);
     if (told === undefined) break;
     all = joinedChains(all, told, domain);
-    doubt = judge(all, facts);
+    unprovedReason = judge(all, facts);
     giver = told.chain.at(-1)?.certificate.to;
   }
-  if (doubt === undefined || shown === undefined) return doubt;
+  if (unprovedReason === undefined || shown === undefined) return unprovedReason;
   const vouchers = await vouchersOf(deps, { domain, chain: all.chain, held: recorded?.generation ?? 0 });
   return judge(all, { ...facts, vouchers });
 }
 
 function judge(
   { chain, crypto }: ShownChain,
-  facts: Parameters<typeof arrivalDoubtOf>[1],
+  facts: Parameters<typeof unprovedArrival>[1],
 ): string | undefined {
-  return arrivalDoubtOf(chain, facts, crypto);
+  return unprovedArrival(chain, facts, crypto);
 }
 
 async function askSource(

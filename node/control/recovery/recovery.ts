@@ -533,10 +533,10 @@ export class Recovery {
       }
       if (!("at" in decision) || turn >= TURNS_MAX || (only ?? decision.do) !== decision.do) return end;
       if (decision.at === self) {
-        const doubt = await this.#doubt(id, decision, mine);
-        if (doubt === undefined) did.push(...(await this.#carryOut(id, ends)));
+        const unprovedReason = await this.#unprovedReason(id, decision, mine);
+        if (unprovedReason === undefined) did.push(...(await this.#carryOut(id, ends)));
         else {
-          found.push(this.#disbelieve(id, peer!, doubt));
+          found.push(this.#disbelieve(id, peer!, unprovedReason));
           if (only !== undefined) return end;
           // This host does not believe the other one's claim, so decide again without the other host.
           liars.push(peer!);
@@ -570,7 +570,7 @@ export class Recovery {
     const isNeeded = adoptionOf({ mine, theirs: rival ?? "unreachable", heard }) !== undefined;
     // `--adopt` cannot take the VM away from a host that has proved its ownership.
     const isMineToDo = "at" in decision && decision.at === mine.host;
-    const isProved = isMineToDo && (await this.#doubt(id, decision, mine)) === undefined;
+    const isProved = isMineToDo && (await this.#unprovedReason(id, decision, mine)) === undefined;
     if (rival !== undefined && (!isNeeded || isProved)) {
       const reason = `${nameOf(peer!)} answers, so no adoption is needed: run \`recover\` without --adopt`;
       throw new NodeError("USAGE", { reason });
@@ -608,17 +608,21 @@ export class Recovery {
     return "did" in deed ? [`${this.#deps.hostName} ${deed.did}`] : [];
   }
 
-  #disbelieve(domain: string, by: string, doubt: string): string {
+  #disbelieve(domain: string, by: string, unprovedReason: string): string {
     const { log, nameOf, hostName } = this.#deps;
-    log.error("another host claims a VM of this host without proof, and is ignored", { domain, by, doubt });
-    return `${nameOf(by)} says that ${hostName} no longer owns the VM, but cannot prove it: ${doubt}`;
+    log.error("another host claims a VM of this host without proof, and is ignored", {
+      domain,
+      by,
+      doubt: unprovedReason,
+    });
+    return `${nameOf(by)} says that ${hostName} no longer owns the VM, but cannot prove it: ${unprovedReason}`;
   }
 
   /**
    * Returns the reason why this host does not give up its own VM, although `decision` says so; undefined if the other
    * host has proved its claim.
    */
-  async #doubt(
+  async #unprovedReason(
     domain: string,
     decision: Extract<Decision, { at: string }>,
     { claim }: Testimony,
@@ -626,7 +630,7 @@ export class Recovery {
     if (claim?.owner !== this.#deps.self) return undefined;
     if (decision.do === "renounce") return "this host owns it, according to its own records";
     if (decision.do !== "fence") return undefined;
-    return this.#rivals.doubt(domain, { host: decision.owner, generation: decision.generation });
+    return this.#rivals.unprovedReason(domain, { host: decision.owner, generation: decision.generation });
   }
 
   async #ask(peer: string, domain: string): Promise<Custody | undefined> {

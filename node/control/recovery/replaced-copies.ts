@@ -6,7 +6,7 @@
 import { messageOf } from "../../../protocol/errors.ts";
 import { arrivals } from "../../../storage/metadata/journal-queries.ts";
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
-import { Turns } from "../../../storage/turns.ts";
+import { SerialQueue } from "../../../storage/queues.ts";
 import type { RecoveryDeps } from "./recovery-deps.ts";
 
 type Deps = Pick<RecoveryDeps, "metadata" | "claimants" | "relativesOf" | "isMember" | "data" | "log">;
@@ -15,7 +15,7 @@ const RETRY_MS = 5_000;
 
 export class ReplacedCopies {
   readonly #deps: Deps;
-  readonly #turns = new Turns();
+  readonly #queue = new SerialQueue();
   /** The VMs that some host claimed at their last update. A check is needed only when a VM enters or leaves this set. */
   readonly #claimed = new Set<string>();
   #isDue = false;
@@ -30,7 +30,7 @@ export class ReplacedCopies {
     if (this.#deps.claimants(domain).length === 0) this.#claimed.delete(domain);
     else if (this.#claimed.has(domain)) return;
     else this.#claimed.add(domain);
-    this.#turns
+    this.#queue
       .run(async () => this.#retire(await this.#deps.metadata.domains.ofLineage(domain)))
       // `check` logs the error, and tries again.
       .catch(() => this.check());
@@ -40,7 +40,7 @@ export class ReplacedCopies {
   check(): void {
     if (this.#isDue) return;
     this.#isDue = true;
-    this.#turns
+    this.#queue
       .run(() => this.#retireAll())
       .catch((error: unknown) => {
         this.#deps.log.warn(
@@ -53,7 +53,7 @@ export class ReplacedCopies {
 
   async stop(): Promise<void> {
     this.#isStopped = true;
-    await this.#turns.idle();
+    await this.#queue.idle();
   }
 
   async #retireAll(): Promise<void> {

@@ -9,7 +9,7 @@
  */
 
 import { setTimeout as pause } from "node:timers/promises";
-import { doubtOf } from "../../../protocol/custody-claim.ts";
+import { unprovedReasonOf } from "../../../protocol/custody-claim.ts";
 import { NOBODY, type Testimony } from "../../../protocol/recovery.ts";
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
 import { NodeError } from "../../errors/errors.ts";
@@ -154,10 +154,10 @@ export class Rivals {
       }
       // Only the host's ownership history can refute its claim, so a host that does not send it counts as silent. A
       // busy host may answer one request and miss the next.
-      const doubt = await this.doubt(domain, claim);
-      if (doubt === UNSHOWN) silent.push(host);
-      if (doubt === UNSHOWN || doubt === undefined) left.push(claim);
-      if (doubt === undefined && generation === record.generation)
+      const unprovedReason = await this.unprovedReason(domain, claim);
+      if (unprovedReason === UNSHOWN) silent.push(host);
+      if (unprovedReason === UNSHOWN || unprovedReason === undefined) left.push(claim);
+      if (unprovedReason === undefined && generation === record.generation)
         log.error("this host and another one both claim a VM; neither copy is changed", {
           domain,
           generation,
@@ -233,7 +233,7 @@ export class Rivals {
    * Returns the reason why this host does not believe that another host owns the VM. Returns undefined if the other
    * host proves it by the VM's signed ownership history.
    */
-  async doubt(domain: string, { host: owner, generation }: Claim): Promise<string | undefined> {
+  async unprovedReason(domain: string, { host: owner, generation }: Claim): Promise<string | undefined> {
     const { metadata, self, custody } = this.#deps;
     const shown = await custody.shownBy(owner, domain);
     if (shown === undefined) return UNSHOWN;
@@ -243,9 +243,9 @@ export class Rivals {
     const held = Math.min(record?.generation ?? 0, generation - 1);
     const [known, hadIt] = [await custody.chain(domain), await this.hostsThatHad(domain)];
     const facts = { domain, claim: { owner, generation }, self, held, known, hadIt };
-    if (doubtOf(shown.chain, facts, shown.crypto) === undefined) return undefined;
+    if (unprovedReasonOf(shown.chain, facts, shown.crypto) === undefined) return undefined;
     const vouchers = await vouchersOf(this.#deps, { domain, chain: shown.chain, held });
-    return doubtOf(shown.chain, { ...facts, vouchers }, shown.crypto);
+    return unprovedReasonOf(shown.chain, { ...facts, vouchers }, shown.crypto);
   }
 
   /**
@@ -332,7 +332,7 @@ export class Rivals {
   async #provenOwner(domain: string): Promise<string | undefined> {
     const { self, claimants } = this.#deps;
     for (const claim of claimants(domain)) {
-      if (claim.host !== self && (await this.doubt(domain, claim)) === undefined) return claim.host;
+      if (claim.host !== self && (await this.unprovedReason(domain, claim)) === undefined) return claim.host;
     }
     return undefined;
   }

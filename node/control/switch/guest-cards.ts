@@ -3,7 +3,7 @@
 import { messageOf } from "../../../protocol/errors.ts";
 import type { Metadata } from "../../../storage/metadata/metadata.ts";
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
-import { Turns } from "../../../storage/turns.ts";
+import { SerialQueue } from "../../../storage/queues.ts";
 import { cardsOf, type NetworkCard } from "../../hypervisors/cards.ts";
 import type { Claim } from "../../switch/orders.ts";
 import type { Log } from "../../system/log.ts";
@@ -19,7 +19,7 @@ export class GuestCards {
   readonly #present = new Map<string, Cards & { generation: number }>();
   readonly #arriving = new Map<string, Cards>();
   /** Records are read one at a time, so that an older one never replaces a newer one. */
-  readonly #turns = new Turns();
+  readonly #queue = new SerialQueue();
 
   constructor(deps: GuestCardsDeps) {
     this.#deps = deps;
@@ -27,7 +27,7 @@ export class GuestCards {
 
   /** Reads the records of all VMs. */
   load(): Promise<void> {
-    return this.#turns.run(async () => {
+    return this.#queue.run(async () => {
       const records = await this.#deps.metadata.domains.list();
       this.#present.clear();
       for (const record of records) if (this.#isHere(record)) this.#note(record);
@@ -36,7 +36,7 @@ export class GuestCards {
 
   /** Reads one VM's record again. `isStarting`: its guest is about to run, although the record does not say so yet. */
   update(id: string, { isStarting = false } = {}): Promise<void> {
-    return this.#turns.run(async () => {
+    return this.#queue.run(async () => {
       const record = await this.#deps.metadata.domains.get(id);
       const isOwn = record?.owner === this.#deps.self;
       if (record !== undefined && (this.#isHere(record) || (isStarting && isOwn))) this.#note(record);

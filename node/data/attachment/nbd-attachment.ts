@@ -98,7 +98,7 @@ export type NbdAttachmentOptions = {
    * Per disk: why it may have been written to without a record in its log; undefined if there is no such reason. With a
    * reason, every block counts as written.
    */
-  doubts?: readonly (string | undefined)[];
+  untrustedReasons?: readonly (string | undefined)[];
   /**
    * True if the hypervisor handles a full file system by itself. It then gets the error at once. If the write waited in
    * our server instead, the hypervisor could not switch the disk to another file or export.
@@ -547,7 +547,7 @@ async function openStack(
   options: NbdAttachmentOptions,
   arrived: () => void,
 ): Promise<Stack> {
-  const { generation, bootId, incoming, trackers = [], doubts = [], since } = options;
+  const { generation, bootId, incoming, trackers = [], untrustedReasons = [], since } = options;
   const witness = new WriteWitness(vbd);
   const landed = (start: number, count: number): void => {
     witness.add();
@@ -566,7 +566,7 @@ async function openStack(
   // the log now, so that these writes do not have to wait for the log.
   const coversAll = incoming !== undefined;
   const logOptions = { generation, bootId, blockCount, owners: trackers, coversAll };
-  const { log, untrusted } = await openDirtyLog(vbd.dirtyLogPath, logOptions, doubts[index]);
+  const { log, untrusted } = await openDirtyLog(vbd.dirtyLogPath, logOptions, untrustedReasons[index]);
   if (incoming === undefined) {
     const cuts = new CutStore(file);
     const tracked = new TrackedBlockStore({ store: cuts, log, landed });
@@ -604,13 +604,13 @@ function coverEach(stacks: readonly Stack[]): void {
 async function openDirtyLog(
   path: string,
   options: DirtyLogOptions,
-  doubt: string | undefined,
+  untrustedReason: string | undefined,
 ): Promise<{ log: DirtyLog; untrusted: string | undefined }> {
   const file = FdByteFile.open(path);
   const opened = await DirtyLog.open(file, options);
-  if (opened.trusted && doubt === undefined) return { log: opened.log, untrusted: undefined };
+  if (opened.trusted && untrustedReason === undefined) return { log: opened.log, untrusted: undefined };
   const log = await DirtyLog.create(file, options, BlockBitmap.full(options.blockCount));
-  return { log, untrusted: opened.trusted ? doubt : opened.reason };
+  return { log, untrusted: opened.trusted ? untrustedReason : opened.reason };
 }
 
 async function closeStack({ tracked, log, witness }: Stack): Promise<void> {

@@ -27,7 +27,7 @@ export class RestingAttachment extends FencedAttachment {
   }
 
   override startRounds(): readonly WrittenBlocks[] {
-    return this.#writes.map(({ written, ...doubt }) => ({ written: written.clone(), ...doubt }));
+    return this.#writes.map(({ written, ...rest }) => ({ written: written.clone(), ...rest }));
   }
 
   override async fence(): Promise<FencedWrites> {

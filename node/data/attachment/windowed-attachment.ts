@@ -22,7 +22,7 @@ import type { BlockStore } from "../../../storage/blocks/block-store.ts";
 import { untilAnswering } from "../../../storage/files/hanging-disks.ts";
 import { usedPath } from "../../../storage/files/held-file.ts";
 import { dropDeviceCaches } from "../../../storage/files/page-cache.ts";
-import { Turns } from "../../../storage/turns.ts";
+import { SerialQueue } from "../../../storage/queues.ts";
 import type { Log } from "../../system/log.ts";
 import type { ArrivalCounts, ArrivedBlocks, Attachment, FencedWrites, WrittenBlocks } from "./attachment.ts";
 import { type PointAccess, pointsInWindow } from "./domain-cut.ts";
@@ -68,9 +68,9 @@ export abstract class WindowedAttachment implements Attachment {
    * Per disk: why the record of its written blocks cannot be trusted. Kept when the guest goes back to using its disks
    * directly.
    */
-  #doubts: readonly (string | undefined)[] = [];
+  #untrustedReasons: readonly (string | undefined)[] = [];
   #counts: ArrivalCounts = { pushed: 0, pulled: 0, superseded: 0, late: 0 };
-  readonly #turns = new Turns();
+  readonly #queue = new SerialQueue();
   #closing: Promise<void> | undefined;
   #harvesting: NodeJS.Timeout | undefined;
 
@@ -134,7 +134,7 @@ export abstract class WindowedAttachment implements Attachment {
       need: (change) => (this.#readers += change),
       open: () => this.exclusive(() => this.openWindow()),
       relax: () => this.relax(),
-      idle: () => this.#turns.idle(),
+      idle: () => this.#queue.idle(),
       window: () => this.window(),
       refuseBypass: () => this.refuseBypass(),
       since: this.#options.since,
@@ -314,7 +314,7 @@ export abstract class WindowedAttachment implements Attachment {
     }
     native.written = window.written();
     this.#counts = window.counts();
-    this.#doubts = this.untrusted();
+    this.#untrustedReasons = this.untrusted();
     this.#mode = { kind: "native", native };
     await window.close();
   }
@@ -373,7 +373,8 @@ export abstract class WindowedAttachment implements Attachment {
    */
   async #nextTracker(holder: VbdHolder, window: NbdAttachment): Promise<string> {
     const [owner = "", ...others] = new Set(window.trackers());
-    const isSure = others.length === 0 && window.untrusted().every((doubt) => doubt === undefined);
+    const isSure =
+      others.length === 0 && window.untrusted().every((untrustedReason) => untrustedReason === undefined);
     if (owner !== "" && isSure && (await holder.isTracking(owner))) return owner;
     await this.settleOwed(holder, window);
     return holder.track();
@@ -401,7 +402,12 @@ export abstract class WindowedAttachment implements Attachment {
   }
 
   #openExports(trackers: readonly string[]): Promise<NbdAttachment> {
-    const { incoming: _incoming, held: _held, doubts: _doubts, ...options } = this.#options;
+    const {
+      incoming: _incoming,
+      held: _held,
+      untrustedReasons: _untrustedReasons,
+      ...options
+    } = this.#options;
     return NbdAttachment.open({ ...options, trackers });
   }
 
@@ -433,9 +439,9 @@ export abstract class WindowedAttachment implements Attachment {
   startRounds(): readonly WrittenBlocks[] {
     const window = this.window();
     assert(ownersOf(window).length === 0, "a tracker knows of writes that the logs do not have");
-    const doubts = this.untrusted();
+    const untrustedReasons = this.untrusted();
     return window.startRounds().map(({ written }, vbd) => {
-      const untrusted = doubts[vbd];
+      const untrusted = untrustedReasons[vbd];
       return untrusted === undefined ? { written } : { written, untrusted };
     });
   }
@@ -496,7 +502,7 @@ export abstract class WindowedAttachment implements Attachment {
 
   untrusted(): readonly (string | undefined)[] {
     const found = this.#mode.kind === "window" ? this.#mode.window.untrusted() : [];
-    return this.#options.vbds.map((_, vbd) => found[vbd] ?? this.#doubts[vbd]);
+    return this.#options.vbds.map((_, vbd) => found[vbd] ?? this.#untrustedReasons[vbd]);
   }
 
   missing(): readonly BlockBitmap[] {
@@ -590,7 +596,7 @@ export abstract class WindowedAttachment implements Attachment {
   }
 
   protected exclusive<T>(work: () => Promise<T>): Promise<T> {
-    return this.#turns.run(work);
+    return this.#queue.run(work);
   }
 
   protected later(work: () => Promise<void>): void {

@@ -15,7 +15,7 @@ import { nameOfPoint, type Point } from "../../../protocol/points/messages.ts";
 import { BLOCK_SIZE_BYTES, blockCountOf } from "../../../protocol/units.ts";
 import { unionOf } from "../../../storage/logs/point-view.ts";
 import type { Metadata } from "../../../storage/metadata/metadata.ts";
-import { Turns } from "../../../storage/turns.ts";
+import { SerialQueue } from "../../../storage/queues.ts";
 import { checkedJson, parseCheckedJson } from "../../system/checked-json.ts";
 import { replaceFile } from "../../system/replace-file.ts";
 import type { DataDeps } from "../deps.ts";
@@ -68,7 +68,7 @@ export type MarkedPoint = {
 export class BackupMarks {
   readonly #deps: BackupMarksDeps;
   readonly #folder: string;
-  readonly #turns = new Turns();
+  readonly #queue = new SerialQueue();
   /** For each VM: the newest point that `beforeWhole` was called for. It is complete, or about to become so. */
   readonly #coming = new Map<string, string>();
 
@@ -79,7 +79,7 @@ export class BackupMarks {
 
   /** Deletes the files of VMs that this host no longer has, and those that a killed daemon has half written. */
   start(): Promise<void> {
-    return this.#turns.run(async () => {
+    return this.#queue.run(async () => {
       // If the folder cannot be read, the next start cleans up.
       for (const name of await readdir(this.#folder).catch(() => []))
         if ((await this.#deps.metadata.domains.get(name)) === undefined)
@@ -89,7 +89,7 @@ export class BackupMarks {
 
   /** Returns the points that the last backups have read. */
   async points(domain: string): Promise<BasePoint[]> {
-    const file = await this.#turns.run(() => this.#read(domain));
+    const file = await this.#queue.run(() => this.#read(domain));
     return file?.marks.map(({ point, atMs }) => ({ name: point, atMs })) ?? [];
   }
 
@@ -98,7 +98,7 @@ export class BackupMarks {
    * undefined if `since` has no mark.
    */
   mark(domain: string, point: MarkedPoint, since: BasePoint | undefined): Promise<BlockBitmap[] | undefined> {
-    return this.#turns.run(async () => {
+    return this.#queue.run(async () => {
       const newest = await point.newest();
       if (newest === undefined) return undefined;
       const state = stateOf(newest);
@@ -150,7 +150,7 @@ export class BackupMarks {
       );
       await this.#write(domain, { ...file, upTo: [from, to] });
     };
-    return this.#turns.run(note).catch((error: unknown) => {
+    return this.#queue.run(note).catch((error: unknown) => {
       log.warn(
         "the changed blocks of a recovery point could not be saved: the next backup reads whole disks",
         { domain, error },

@@ -28,7 +28,7 @@ export type DiskSnapshot = {
   refuseChanged?(): Promise<void>;
   /** Returns the error of the first read that has met a damaged block, if any has. */
   damage?(): NodeError | undefined;
-  /** See `ReadGuard.unmended`. Absent for a replica, whose damage fails the read. */
+  /** See `ReadChecker.unmended`. Absent for a replica, whose damage fails the read. */
   unmended?(vbd: number): ReadonlyMap<number, number>;
   /** Releases the snapshot. Idempotent. */
   close(): Promise<void>;

@@ -7,9 +7,9 @@ import type { DomainRecord } from "../../../storage/metadata/records.ts";
 import type { HostDomains, Writes } from "../domains/host-domains.ts";
 import type { PointSources } from "../replication/point-sources.ts";
 import { runningDisks, type StoppedDeps, stoppedDisks } from "../snapshot/disks.ts";
-import { guardOf, type Snapshot, type SnapshotDeps, takeSnapshot } from "../snapshot/take.ts";
+import { checkerOf, type Snapshot, type SnapshotDeps, takeSnapshot } from "../snapshot/take.ts";
 import { WriteTracking } from "../snapshot/write-tracking.ts";
-import type { ReadGuard } from "../transfer/read-guard.ts";
+import type { ReadChecker } from "../transfer/read-checker.ts";
 import { MARKS_MAX } from "./backup-marks.ts";
 import type { DiskSnapshot, SnapshotRequest } from "./disk-snapshot.ts";
 
@@ -40,13 +40,13 @@ export function snapshotRunning(
     const attachment = deps.domains.vbds.attachment(domain.id);
     if (attachment?.points === undefined) throw new Error("the VM's disks are not open");
     const disks = runningDisks(attachment);
-    const guard = guardOf(deps, disks, { domain });
+    const checker = checkerOf(deps, disks, { domain });
     const held = disks.hold(async () => {
       const marked: Marked = { name: "" };
       const snapshot = await takeSnapshot(deps, disks, {
         domain,
         quiesce: true,
-        guard,
+        checker,
         atInstant: (atMs) => void Object.assign(marked, mark(disks.writes, nameAt(atMs), request.since)),
       });
       try {
@@ -59,7 +59,7 @@ export function snapshotRunning(
         signal.throwIfAborted();
         signal.addEventListener("abort", () => void request.onEnd(messageOf(signal.reason)), { once: true });
         taken.resolve({
-          ...contentsOf(snapshot, domain, guard),
+          ...contentsOf(snapshot, domain, checker),
           ...marked,
           ...earlier,
           isFrozen: snapshot.isFrozen,
@@ -72,7 +72,7 @@ export function snapshotRunning(
         await snapshot.end();
       }
     });
-    return held.finally(() => guard?.close());
+    return held.finally(() => checker?.close());
   });
   const returned: Promise<void> = lent.catch(taken.reject);
   return taken.promise;
@@ -96,17 +96,17 @@ export async function snapshotStopped(
       return deps.writesAtRest?.(domain);
     },
   });
-  const guard = guardOf(deps, disks, { domain });
-  const close = async (): Promise<void> => void (await Promise.all([guard?.close(), disks.close()]));
+  const checker = checkerOf(deps, disks, { domain });
+  const close = async (): Promise<void> => void (await Promise.all([checker?.close(), disks.close()]));
   try {
     // Judge the files only now, so that each write either voids the marks or fails the reads.
     const closed = await vbds.closedWrites.atRest(domain, await vbds.vbdsOf(domain));
     const writes = WriteTracking.of(closed, () =>
       domain.vbds.map(({ sizeBytes }) => blockCountOf(sizeBytes)),
     );
-    const snapshot = await takeSnapshot(deps, disks, { domain, guard });
+    const snapshot = await takeSnapshot(deps, disks, { domain, checker });
     const marked = mark(writes, nameAt(snapshot.atMs), since);
-    return { ...contentsOf(snapshot, domain, guard), ...earlier, ...marked, close };
+    return { ...contentsOf(snapshot, domain, checker), ...earlier, ...marked, close };
   } catch (error) {
     await close();
     throw error;
@@ -144,10 +144,10 @@ function mark(writes: WriteTracking, name: string, since: string | undefined): M
 function contentsOf(
   { atMs, stores }: Snapshot,
   domain: DomainRecord,
-  guard: ReadGuard | undefined,
+  checker: ReadChecker | undefined,
 ): Pick<DiskSnapshot, "atMs" | "domain" | "vbds" | "unmended"> {
   const vbds = domain.vbds.map(({ name }, vbd) => ({ name, store: stores[vbd]! }));
-  return { atMs, domain, vbds, ...(guard && { unmended: (vbd) => guard.unmended(vbd) }) };
+  return { atMs, domain, vbds, ...(checker && { unmended: (vbd) => checker.unmended(vbd) }) };
 }
 
 const NAME = /^\d{8}T\d{6}-/;

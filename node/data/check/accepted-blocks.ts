@@ -3,7 +3,7 @@
  * (CHECKS.md §24.3). Those count as damage now, and must not pass for sound until the next point, or in the older ones.
  */
 
-import { Turns, untilAborted } from "../../../storage/turns.ts";
+import { SerialQueue, untilAborted } from "../../../storage/queues.ts";
 import type { DataDeps } from "../deps.ts";
 import type { Reach } from "./check-runs.ts";
 import { blocksIn, type KeptFile, readKept } from "./kept-blocks.ts";
@@ -18,7 +18,7 @@ const WAIT_MS = 5_000;
 export class AcceptedBlocks {
   readonly #deps: Deps;
   readonly #stopping: AbortSignal;
-  readonly #turns = new Turns();
+  readonly #queue = new SerialQueue();
 
   constructor(deps: Deps, stopping: AbortSignal) {
     this.#deps = deps;
@@ -34,7 +34,7 @@ export class AcceptedBlocks {
     const bytes = await readKept(paths, domain, file.name).catch(() => undefined);
     const blocks = bytes && blocksIn(file, bytes);
     if (blocks === undefined) return;
-    void this.#turns.run(async () => {
+    void this.#queue.run(async () => {
       const pass = unrecordedPass(this.#deps.reach(domain), this.#stopping);
       await new ReplicaCheck(this.#deps, record, pass, { compares: false })
         .takeAccepted(file.disk, blocks)
@@ -50,6 +50,6 @@ export class AcceptedBlocks {
   }
 
   idle(): Promise<void> {
-    return this.#turns.idle();
+    return this.#queue.idle();
   }
 }

@@ -2,8 +2,8 @@
 
 import { BLOCK_SIZE_BYTES, type BlockIndex } from "../../../protocol/units.ts";
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
+import { untilAborted } from "../../../storage/queues.ts";
 import { sumOf } from "../../../storage/sums/block-sum.ts";
-import { untilAborted } from "../../../storage/turns.ts";
 import type { ControlSide } from "../../ipc/control-side.ts";
 import type { AcceptedBlocks } from "./accepted-blocks.ts";
 import type { CheckResults } from "./check-results.ts";

@@ -2,7 +2,7 @@
 
 import { z } from "zod";
 import { messageOf } from "../../../protocol/errors.ts";
-import { KeyedLock, untilAborted } from "../../../storage/turns.ts";
+import { KeyedLock, untilAborted } from "../../../storage/queues.ts";
 import { versionRefusalIn, wordsOf } from "../../errors/peer-words.ts";
 import type { Channel, Network } from "../../transport/network.ts";
 import { BulkConnection, type BulkDeps, LinkLost } from "../transfer/connection.ts";
@@ -70,7 +70,7 @@ export class CheckLinks {
   readonly #protocol: string;
   readonly #links = new Map<string, Link>();
   readonly #lost = new Map<string, { error: LinkLost; atMs: number }>();
-  readonly #turns = new KeyedLock();
+  readonly #locks = new KeyedLock();
 
   /** `own` answers the requests to this host itself. */
   constructor(deps: LinksDeps, own: Answers, signal: AbortSignal, protocol = CHECK_PROTOCOL) {
@@ -85,7 +85,7 @@ export class CheckLinks {
     const { self, nameOf } = this.#deps;
     this.#signal.throwIfAborted();
     if (host === self) return this.#own[type](params, self);
-    const said = await this.#turns.run(host, () => this.#exchange(host, encode({ type, params })));
+    const said = await this.#locks.run(host, () => this.#exchange(host, encode({ type, params })));
     const failure = Failure.safeParse(said).data?.failure.slice(0, FAILURE_LENGTH_MAX);
     const answer = REQUESTS[type].answer.safeParse(said);
     if (failure === undefined && answer.success) return answer.data as Answer<Type>;

@@ -5,7 +5,7 @@
 
 import { randomUUID } from "node:crypto";
 import { messageOf } from "../../../protocol/errors.ts";
-import { untilAborted } from "../../../storage/turns.ts";
+import { untilAborted } from "../../../storage/queues.ts";
 import type { CheckSettings } from "../../config/check-settings.ts";
 import type { CheckProgress } from "../../contract/schemas/checks.ts";
 import type { Clock } from "../../system/clock.ts";

@@ -12,7 +12,7 @@ import type { BlockStore, Completion } from "../../../storage/blocks/block-store
 import type { SumFile } from "../../../storage/sums/sum-file.ts";
 import type { DataDeps } from "../deps.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
-import type { LiveReading, ReadGuard } from "../transfer/read-guard.ts";
+import type { LiveReading, ReadChecker } from "../transfer/read-checker.ts";
 import type { Reach } from "./check-runs.ts";
 import { CheckedStore, type Disk, SearchedStore } from "./checked-store.ts";
 import { type Damage, type Doubts, damageDoubt } from "./doubts.ts";
@@ -26,7 +26,7 @@ type Deps = KeepingDeps &
     sharing: { introduce(domain: string, host: string): Promise<void> };
   };
 
-export class CheckedReads implements ReadGuard {
+export class CheckedReads implements ReadChecker {
   readonly #deps: Deps;
   readonly #reading: LiveReading;
   readonly #reach: Reach;

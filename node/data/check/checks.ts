@@ -7,7 +7,7 @@ import { layersOf } from "../../../protocol/layers.ts";
 import { isOffState } from "../../../protocol/travelling-state.ts";
 import { BLOCK_SIZE_BYTES } from "../../../protocol/units.ts";
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
-import { untilAborted } from "../../../storage/turns.ts";
+import { untilAborted } from "../../../storage/queues.ts";
 import type { CheckSettings } from "../../config/check-settings.ts";
 import { doubtNote, placeOf, withoutRepeatedDoubts } from "../../contract/check-words.ts";
 import type {
@@ -23,8 +23,8 @@ import { formatSize } from "../../system/sizes.ts";
 import type { Network } from "../../transport/network.ts";
 import type { DataDeps } from "../deps.ts";
 import { hangingDiskOf } from "../domains/disks/answering-disks.ts";
-import type { Comparison, ComparisonGuard } from "../transfer/block-reader.ts";
-import type { LiveReading, ReadGuard } from "../transfer/read-guard.ts";
+import type { Comparison, DamageFilter } from "../transfer/block-reader.ts";
+import type { LiveReading, ReadChecker } from "../transfer/read-checker.ts";
 import { AcceptedBlocks } from "./accepted-blocks.ts";
 import { type AnswersDeps, checkAnswers } from "./check-answers.ts";
 import { answerChecks, CheckLinks, type LinksDeps } from "./check-links.ts";
@@ -33,8 +33,8 @@ import { allRows, exposureOf, rowsOf, withMissingReplica } from "./check-rows.ts
 import { CheckRuns, type Reach } from "./check-runs.ts";
 import { checkOnSchedule } from "./check-schedule.ts";
 import { CheckedReads } from "./checked-reads.ts";
-import { SoundBlocksGuard } from "./comparison-guard.ts";
 import { resolveConflicts } from "./conflicts.ts";
+import { SoundBlocksFilter } from "./damage-filter.ts";
 import { DoubtSharing } from "./doubt-sharing.ts";
 import { Doubts } from "./doubts.ts";
 import { copiesOnHost, layersCopy, liveDisksOf } from "./host-copies.ts";
@@ -270,19 +270,19 @@ export class Checks implements CheckSide {
     return this.#takeovers.begin(domain);
   }
 
-  guardComparison(comparison: Comparison): ComparisonGuard {
-    return new SoundBlocksGuard(
+  filterComparison(comparison: Comparison): DamageFilter {
+    return new SoundBlocksFilter(
       this.#deps,
       comparison,
       this.#reach(comparison.domain.id, this.#stopping.signal),
     );
   }
 
-  guardReads(reading: LiveReading): ReadGuard {
+  checkReads(reading: LiveReading): ReadChecker {
     return new CheckedReads(this.#deps, reading, this.#reach(reading.domain.id, this.#stopping.signal));
   }
 
-  /** See `ReadGuardDeps`. */
+  /** See `ReadCheckerDeps`. */
   async writesAtRest(record: DomainRecord): Promise<LiveReading["written"]> {
     const sets: (BlockBitmap | undefined)[] = [];
     for (const [vbd, { blocks, unknownBlocks }] of (

@@ -9,7 +9,7 @@
 
 import { isDeepStrictEqual } from "node:util";
 import { backOffMs } from "../../../protocol/back-off.ts";
-import { KeyedLock, untilAborted } from "../../../storage/turns.ts";
+import { KeyedLock, untilAborted } from "../../../storage/queues.ts";
 import type { ControlSide } from "../../ipc/control-side.ts";
 import type { DataDeps } from "../deps.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
@@ -48,7 +48,7 @@ export class DoubtSharing {
   /** By VM, and then by host. */
   readonly #contacts = new Map<string, Map<string, Contact>>();
   /** By VM: a report and the list that answers it take turns, so that neither undoes the other. */
-  readonly #turns = new KeyedLock();
+  readonly #locks = new KeyedLock();
   readonly #pending = new Set<Promise<void>>();
 
   constructor(deps: Deps, stopping: AbortSignal) {
@@ -101,7 +101,7 @@ export class DoubtSharing {
 
   /** Takes the list of the VM's host. Keeps the doubts that it has not heard of yet. */
   told(domain: string, owner: string, doubts: readonly Doubt[]): Promise<void> {
-    return this.#turns.run(domain, () =>
+    return this.#locks.run(domain, () =>
       this.#deps.doubts.change(domain, (list) => {
         if (list !== undefined && list.owner !== owner) return { doubts: joined(list.doubts, doubts) };
         return doubts.length === 0 ? undefined : { owner, doubts };
@@ -149,7 +149,7 @@ export class DoubtSharing {
   #report(domain: string, owner: string): Promise<void> {
     const { doubts } = this.#deps;
     return this.#ask(domain, owner, (links) =>
-      this.#turns.run(domain, async () => {
+      this.#locks.run(domain, async () => {
         // Report again if a check has added doubts meanwhile.
         for (let sent = doubts.listOf(domain); sent && sent.owner !== owner; sent = doubts.listOf(domain)) {
           await links.ask(owner, "doubt", { domain, doubts: sent.doubts });

@@ -10,7 +10,7 @@ import {
   withoutIdentity,
 } from "../../../storage/metadata/own-copy.ts";
 import type { DomainRecord, PointRecord, VbdRecord } from "../../../storage/metadata/records.ts";
-import { untilAborted } from "../../../storage/turns.ts";
+import { untilAborted } from "../../../storage/queues.ts";
 import type { DataDeps } from "../deps.ts";
 import type { DiskSums } from "../domains/disks/disk-sums.ts";
 import { withFormats } from "../domains/disks/qcow2-vbds.ts";

@@ -4,7 +4,7 @@
  */
 
 import { messageOf } from "../../../protocol/errors.ts";
-import { Turns, untilAborted } from "../../../storage/turns.ts";
+import { SerialQueue, untilAborted } from "../../../storage/queues.ts";
 import type { DataDeps } from "../deps.ts";
 import type { Reach } from "./check-runs.ts";
 import { ReplicaCheck, type ReplicaCheckDeps } from "./replica-check.ts";
@@ -23,7 +23,7 @@ export class TakeoverChecks {
   readonly #stopping: AbortSignal;
   readonly #begun = new Map<string, Begun>();
   /** One replica is read at a time, which leaves the drive to the guests that boot. */
-  readonly #turns = new Turns();
+  readonly #queue = new SerialQueue();
 
   constructor(deps: Deps, stopping: AbortSignal) {
     this.#deps = deps;
@@ -49,7 +49,7 @@ export class TakeoverChecks {
       const ended = this.#conclude(
         domain,
         pass,
-        knownDamage.then(() => this.#turns.run(() => check.run())),
+        knownDamage.then(() => this.#queue.run(() => check.run())),
       );
       this.#begun.set(domain, { generation, idle, knownDamage, ended });
     } else last.idle.refresh();

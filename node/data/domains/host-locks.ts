@@ -1,6 +1,6 @@
 /** The locks of the data process. None is reentrant: work that waits for a lock which it holds never ends. */
 
-import { KeyedLock, Turns } from "../../../storage/turns.ts";
+import { KeyedLock, SerialQueue } from "../../../storage/queues.ts";
 
 /** Each keyed lock has the VM's id as its key. Work that needs several locks takes `domain` first. */
 export class HostLocks {
@@ -15,5 +15,5 @@ export class HostLocks {
   /** Held while a VM's replication settings are read and written back. */
   readonly terms = new KeyedLock();
   /** Held while a VM gets new disks, because two VMs could want the same file. */
-  readonly newVbds = new Turns();
+  readonly newVbds = new SerialQueue();
 }

@@ -3,7 +3,7 @@
 import { setTimeout as pause } from "node:timers/promises";
 import { hasHome } from "../../../storage/files/disk-threads.ts";
 import { migrationsWhere } from "../../../storage/metadata/journal-queries.ts";
-import { type KeyedLock, untilAborted } from "../../../storage/turns.ts";
+import { type KeyedLock, untilAborted } from "../../../storage/queues.ts";
 import { NodeError } from "../../errors/errors.ts";
 import type { DataDeps } from "../deps.ts";
 import { awaitDisks } from "./disks/answering-disks.ts";

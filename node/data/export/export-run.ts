@@ -15,7 +15,7 @@ import type { FaultPoints } from "../../errors/fault-points.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
 import { copySnapshot } from "../snapshot/copy-snapshot.ts";
 import type { Disks } from "../snapshot/disks.ts";
-import { guardOf, type SnapshotDeps, type SnapshotFacts, type SnapshotRequest } from "../snapshot/take.ts";
+import { checkerOf, type SnapshotDeps, type SnapshotFacts, type SnapshotRequest } from "../snapshot/take.ts";
 import { bytesOf, digestAt, eachBlock, hasAny, noBlocksOf } from "../transfer/block-sets.ts";
 import type { Blocks } from "../transfer/copy.ts";
 import { LayerPart, layerPieces } from "./file-layers.ts";
@@ -63,15 +63,17 @@ export class ExportRun {
     const domain = this.#domain;
     return disks.hold(async () => {
       const writes = disks.writes.track();
-      const guard = guardOf(this.#deps, disks, { domain });
+      const checker = checkerOf(this.#deps, disks, { domain });
       try {
         const stores = domain.vbds.map((_, vbd) => disks.store(vbd));
-        const blocks = await this.#lacking(stores.map((store, vbd) => guard?.searched(vbd, store) ?? store));
+        const blocks = await this.#lacking(
+          stores.map((store, vbd) => checker?.searched(vbd, store) ?? store),
+        );
         await this.#writeLayers(bytesOf(blocks));
         const facts = await copySnapshot(this.#deps, disks, {
           ...request,
           domain,
-          guard,
+          checker,
           lacking: { blocks, writes },
           snapshotBytesMax: SNAPSHOT_BYTES_MAX,
           isLate: true,
@@ -87,7 +89,7 @@ export class ExportRun {
         return { ...facts, dataBytes: bytesOf(this.#inFile) };
       } finally {
         writes.stop();
-        await guard?.close();
+        await checker?.close();
       }
     });
   }

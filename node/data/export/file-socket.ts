@@ -4,7 +4,7 @@ import { randomBytes } from "node:crypto";
 import { chmod } from "node:fs/promises";
 import { createServer, type Socket } from "node:net";
 import { join } from "node:path";
-import { untilAborted } from "../../../storage/turns.ts";
+import { untilAborted } from "../../../storage/queues.ts";
 import { listening } from "../../system/listening.ts";
 import { Rpc } from "../../system/rpc.ts";
 import { portOf } from "./file-link.ts";

@@ -199,8 +199,8 @@ function groundsOf({ link, guest }: Figures, { isOff }: Errand): string[] {
     measured: `${rate} measured at ${at} UTC`,
     "way-back": `migrations from there sent ${rate}`,
   };
-  const doubt = link.isGuess ? ", but too little to show the link's rate, which `plan --measure` finds" : "";
-  return [rates[link.from] + doubt, ...(isOff === true ? [] : [groundsOfGuest(guest)])];
+  const caveat = link.isGuess ? ", but too little to show the link's rate, which `plan --measure` finds" : "";
+  return [rates[link.from] + caveat, ...(isOff === true ? [] : [groundsOfGuest(guest)])];
 }
 
 function groundsOfGuest({ memoryWritesFrom, memoryWrites, isKnown }: Figures["guest"]): string {

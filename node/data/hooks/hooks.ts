@@ -7,7 +7,7 @@
  */
 
 import { join } from "node:path";
-import { doubtOfHook, type HookName, strayFiles } from "../../config/hooks-folder.ts";
+import { type HookName, strayFiles, warningOfHook } from "../../config/hooks-folder.ts";
 import { hookExists, runHook } from "../../system/hooks/run-hook.ts";
 import type { Log } from "../../system/log.ts";
 
@@ -62,8 +62,8 @@ export class Hooks {
   /** Returns why the hook would fail before it has begun, with the remedy; undefined if it can run, or is absent. */
   async whyBroken(hook: HookName): Promise<string | undefined> {
     const { folder } = this.#options;
-    const [doubt] = (await hookExists(join(folder, hook))) ? await doubtOfHook(folder, hook) : [];
-    return doubt && `${doubt.found}: ${doubt.remedy}`;
+    const [warning] = (await hookExists(join(folder, hook))) ? await warningOfHook(folder, hook) : [];
+    return warning && `${warning.found}: ${warning.remedy}`;
   }
 
   /** Logs each file that is no hook, once. New files may appear at any time. */

@@ -8,7 +8,7 @@ import { LAYERS_PROTOCOL } from "../../../protocol/limits.ts";
 import type { DomainDescription } from "../../../protocol/messages.ts";
 import { PIECE_BYTES, piecesOf } from "../../../storage/blocks/layer-file.ts";
 import { occupiedBytes } from "../../../storage/files/path-size.ts";
-import { untilAborted } from "../../../storage/turns.ts";
+import { untilAborted } from "../../../storage/queues.ts";
 import { NodeError } from "../../errors/errors.ts";
 import type { Clock } from "../../system/clock.ts";
 import type { Log } from "../../system/log.ts";

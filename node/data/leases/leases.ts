@@ -4,7 +4,7 @@
  */
 
 import { setTimeout as pause } from "node:timers/promises";
-import { Turns } from "../../../storage/turns.ts";
+import { SerialQueue } from "../../../storage/queues.ts";
 import { NodeError } from "../../errors/errors.ts";
 import { readExtensions } from "../../fencing/extensions.ts";
 import { type Deadline, readSaved } from "../../fencing/orders.ts";
@@ -60,7 +60,7 @@ export class Leases implements LeaseSide {
   readonly #starting = new Set<string>();
   #isStarted = false;
   #timer: NodeJS.Timeout | undefined;
-  readonly #turns = new Turns();
+  readonly #queue = new SerialQueue();
 
   /** Restores the leases that an earlier data process gave to the fencing process. */
   constructor(deps: LeasesDeps) {
@@ -112,7 +112,7 @@ export class Leases implements LeaseSide {
   }
 
   guard(domain: FailoverCandidate, lease: Lease, { isOn = false } = {}): Promise<void> {
-    return this.#turns.run(async () => {
+    return this.#queue.run(async () => {
       const known = this.#guarded.get(domain.id);
       if (known?.mark.hypervisor === domain.hypervisor) return this.#arm(domain, known.guest, lease);
       const reason = await this.#fencingObstacle(domain);
@@ -146,11 +146,11 @@ export class Leases implements LeaseSide {
   }
 
   unguard(id: string, { staysSuspended = false } = {}): Promise<void> {
-    return this.#turns.run(() => this.#unguard(id, { staysSuspended }));
+    return this.#queue.run(() => this.#unguard(id, { staysSuspended }));
   }
 
   forget(id: string): Promise<boolean> {
-    return this.#turns.run(async () => {
+    return this.#queue.run(async () => {
       const { hypervisors, ownGeneration, isMoving } = this.#deps;
       const known = this.#guarded.get(id);
       if (known === undefined) return true;

@@ -22,17 +22,17 @@ import { EarlyDials } from "../early-dials.ts";
 import { pauseSettingsIn } from "./busy-options.ts";
 import type { IncomingDomainDeps } from "./destination/incoming-domain.ts";
 import { type IncomingDeps, IncomingMigrations } from "./destination/incoming-migrations.ts";
+import { MemoryLock } from "./memory-lock.ts";
 import type { MigrationPlace } from "./migration-place.ts";
 import { MigrationQueue } from "./migration-queue.ts";
 import { Restarting, type RestartingDeps } from "./restarting.ts";
 import { LayersFirst, type LayersFirstDeps } from "./source/layers-first.ts";
 import { movable } from "./source/movable-domain.ts";
 import { checkStayed, reportOf } from "./source/outcome.ts";
-import { type OutgoingDeps, outgoingContext, type SharedTurns } from "./source/outgoing-deps.ts";
+import { type OutgoingDeps, outgoingContext, type SharedLocks } from "./source/outgoing-deps.ts";
 import { NOT_THAWED, OutgoingMigration } from "./source/outgoing-migration.ts";
 import { PreMigrate } from "./source/pre-migrate.ts";
 import { type ThawDeps, untilMayRun, wouldThaw } from "./thaw.ts";
-import { Turn } from "./turn.ts";
 
 export type MigrationsDeps = CopiesDeps &
   IncomingDomainDeps &
@@ -52,7 +52,7 @@ export class Migrations {
   readonly dials: EarlyDials;
   readonly #deps: MigrationsDeps;
   readonly #queue: MigrationQueue;
-  readonly #turns: SharedTurns;
+  readonly #locks: SharedLocks;
   /** The newest outgoing migration of each VM. */
   readonly #outgoing = new Map<string, OutgoingMigration>();
   /** Outgoing migrations that were given up, but still have to tell their destination. */
@@ -100,8 +100,8 @@ export class Migrations {
           .map(({ context: { destination }, isResting }) => ({ destination, isResting })),
       begin: (place) => this.#begin(place),
     });
-    this.#turns = {
-      memory: new Turn(),
+    this.#locks = {
+      memory: new MemoryLock(),
       dials: this.dials,
       untilNoneIsLoaded: () => this.#incoming.untilNoneIsLoaded(),
       changed: () => this.#queue.look(),
@@ -303,7 +303,7 @@ export class Migrations {
   #left(outgoing: OutgoingMigration): void {
     const { domain } = outgoing.context;
     this.#leaving.delete(outgoing);
-    this.#turns.memory.leave(outgoing);
+    this.#locks.memory.leave(outgoing);
     if (this.#outgoing.get(domain.id) === outgoing) this.#outgoing.delete(domain.id);
     this.#queue.look();
   }
@@ -414,7 +414,7 @@ export class Migrations {
     if (place.offWith !== undefined) throw place.offWith;
     const outgoing = new OutgoingMigration(
       this.#deps,
-      { domain, context, to: place.names.to, turns: this.#turns },
+      { domain, context, to: place.names.to, locks: this.#locks },
       state,
     );
     outgoing.mayDropPoints = dropPoints === 1;
@@ -509,7 +509,7 @@ export class Migrations {
         new NodeError("MIGRATION_FAILED", facts),
       );
     }
-    const outgoing = new OutgoingMigration(this.#deps, { domain, context, to, turns: this.#turns }, state);
+    const outgoing = new OutgoingMigration(this.#deps, { domain, context, to, locks: this.#locks }, state);
     if (domain.owner === self) this.#leaving.add(outgoing);
     else this.#outgoing.set(domain.id, outgoing);
     void outgoing.ended.then(() => this.#left(outgoing));

@@ -9,7 +9,7 @@ import { messageOf, ProtocolError, toError } from "../../../protocol/errors.ts";
 import type { Message } from "../../../protocol/messages.ts";
 import type { Decoder, Frame } from "../../../protocol/wire.ts";
 import { recycle } from "../../../storage/blocks/bulk-buffers.ts";
-import { Turns } from "../../../storage/turns.ts";
+import { SerialQueue } from "../../../storage/queues.ts";
 import type { Channel } from "../../transport/network.ts";
 import { codec } from "../transfer/codec.ts";
 import { Outbox, type Precedence } from "../transfer/outbox.ts";
@@ -66,7 +66,7 @@ export class Session<M extends Message> {
   readonly #packing = new PackingStream();
   readonly #unpacking = new UnpackingStream();
   /** Messages may be built at the same time, but their packing begins in the order in which they are sent. */
-  readonly #packs = new Turns();
+  readonly #packs = new SerialQueue();
   readonly #stored: StoredBatch;
   #ended = false;
   readonly #over = Promise.withResolvers<void>();

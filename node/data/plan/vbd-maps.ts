@@ -1,7 +1,7 @@
 /**
  * Makes the picture of a disk that shows in which generation each part of it was last written. A generation is the VM's
- * time on one host. Each has a "lane": a row of cells that count the blocks last written in that generation. A copy of
- * generation `g` lacks the blocks of all lanes after `g`.
+ * time on one host. Each has a row of cells that count the blocks last written in that generation. A copy of
+ * generation `g` lacks the blocks of all rows after `g`.
  *
  * One map is made at a time. It is kept for `KEPT_MS`, and all callers in that time get the same one.
  */
@@ -12,18 +12,18 @@ import { decodeChunks, type PlacedChunks } from "../../../protocol/block-bitmap-
 import { BLOCK_SIZE_BYTES, blockCountOf, type Generation } from "../../../protocol/units.ts";
 import type { Metadata } from "../../../storage/metadata/metadata.ts";
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
-import { Turns } from "../../../storage/turns.ts";
+import { SerialQueue } from "../../../storage/queues.ts";
 import { NodeError } from "../../errors/errors.ts";
-import type { VbdCells, VbdLanes, VbdPart } from "../../ipc/data-side.ts";
+import type { VbdCells, VbdMapRows, VbdPart } from "../../ipc/data-side.ts";
 import { openCopy } from "../attachment/copy-attachment.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
 import type { Migrations } from "../migration/migrations.ts";
-import { type Cells, cellCountOf, countLanes, type Lane } from "./vbd-lanes.ts";
+import { type Cells, cellCountOf, countRows, type MapRow } from "./map-rows.ts";
 
 const KEPT_MS = 10_000;
 const KEPT_MAX = 64;
-/** A picture has at most this many lanes. If there are more generations, the oldest ones share a lane. */
-const LANES_MAX = 6;
+/** A picture has at most this many rows. If there are more generations, the oldest ones share a row. */
+const ROWS_MAX = 6;
 /**
  * The file system is asked for the extents of this much of a file at a time, and for at most `EXTENTS_TIME_MAX_MS`
  * altogether, because a fragmented file has millions of extents.
@@ -45,8 +45,8 @@ type Layer = { first: Generation; last: Generation; open?: true; chunks: Iterabl
 
 export class VbdMaps {
   readonly #deps: VbdMapsDeps;
-  readonly #turns = new Turns();
-  readonly #kept = new Map<string, { map: Promise<VbdLanes>; untilMs: number }>();
+  readonly #queue = new SerialQueue();
+  readonly #kept = new Map<string, { map: Promise<VbdMapRows>; untilMs: number }>();
 
   constructor(deps: VbdMapsDeps) {
     this.#deps = deps;
@@ -56,7 +56,7 @@ export class VbdMaps {
    * Returns the picture of a disk. Throws DOMAIN_FROZEN while a migration has frozen the VM: nothing may delay its
    * handover then.
    */
-  async map(query: string, part: VbdPart): Promise<VbdLanes> {
+  async map(query: string, part: VbdPart): Promise<VbdMapRows> {
     const record = await this.#deps.domains.mine(query);
     this.#refuseFrozen(record);
     const key = JSON.stringify([record.id, record.generation, part.vbd, part.cells, part.from, part.to]);
@@ -66,13 +66,13 @@ export class VbdMaps {
     }
     const known = this.#kept.get(key);
     if (known !== undefined) return known.map;
-    const map = this.#turns.run(() => this.#draw(record, part));
+    const map = this.#queue.run(() => this.#draw(record, part));
     this.#kept.set(key, { map, untilMs: now + KEPT_MS });
     map.catch(() => this.#kept.delete(key));
     return map;
   }
 
-  async #draw(found: DomainRecord, part: VbdPart): Promise<VbdLanes> {
+  async #draw(found: DomainRecord, part: VbdPart): Promise<VbdMapRows> {
     const { domains } = this.#deps;
     const { written, untrusted } = await this.#writesOf(found);
     const record = await domains.mine(found.id);
@@ -82,19 +82,19 @@ export class VbdMaps {
     const cells = cellsOf(vbd.sizeBytes, part);
     const onTurn = (): void => this.#refuseFrozen(record);
     const layers = await this.#layers(record, index, { open: written[index]!, cells, onTurn });
-    const lanes = await countLanes(
+    const rows = await countRows(
       layers.map(({ chunks }) => chunks),
       cells,
       onTurn,
     );
     const missing = this.#missing(record, index);
-    const lacking = missing && (await countLanes([missing.chunks()], cells, onTurn))[0]!;
+    const lacking = missing && (await countRows([missing.chunks()], cells, onTurn))[0]!;
     return {
       sizeBytes: vbd.sizeBytes,
       from: cells.first * BLOCK_SIZE_BYTES,
       to: Math.min(cells.end * BLOCK_SIZE_BYTES, vbd.sizeBytes),
       cellBytes: cells.cellBlocks * BLOCK_SIZE_BYTES,
-      lanes: joinOldest(layers, lanes).map(({ counts, ...lane }) => ({ ...lane, ...drawn(counts, cells) })),
+      lanes: joinOldest(layers, rows).map(({ counts, ...row }) => ({ ...row, ...drawn(counts, cells) })),
       ...(lacking && { missing: drawn(lacking, cells) }),
       ...(untrusted[index] === undefined ? {} : { untrusted: untrusted[index] }),
     };
@@ -193,13 +193,13 @@ function cellsOf(sizeBytes: number, { cells, from = 0, to = sizeBytes }: VbdPart
 
 function joinOldest(
   layers: readonly Layer[],
-  lanes: readonly Lane[],
-): (Omit<Layer, "chunks"> & { counts: Lane })[] {
-  const all = layers.map(({ chunks: _chunks, ...layer }, index) => ({ ...layer, counts: lanes[index]! }));
-  const [kept, joined] = [all.slice(0, LANES_MAX - 1), all.slice(LANES_MAX - 1)];
+  rows: readonly MapRow[],
+): (Omit<Layer, "chunks"> & { counts: MapRow })[] {
+  const all = layers.map(({ chunks: _chunks, ...layer }, index) => ({ ...layer, counts: rows[index]! }));
+  const [kept, joined] = [all.slice(0, ROWS_MAX - 1), all.slice(ROWS_MAX - 1)];
   const newest = joined[0];
   if (newest === undefined) return kept;
-  const counts = newest.counts.map((_, cell) => joined.reduce((sum, lane) => sum + lane.counts[cell]!, 0));
+  const counts = newest.counts.map((_, cell) => joined.reduce((sum, row) => sum + row.counts[cell]!, 0));
   return [...kept, { ...newest, first: joined.at(-1)!.first, counts }];
 }
 
@@ -207,7 +207,7 @@ function joinOldest(
  * Turns the counts into one byte per cell: 0 for no block, 255 for all blocks, and a logarithmic scale between them, so
  * that a single block in a large cell is still visible.
  */
-function drawn(counts: Lane, cells: Cells): VbdCells {
+function drawn(counts: MapRow, cells: Cells): VbdCells {
   const encoded = new Uint8Array(cellCountOf(cells));
   let blocks = 0;
   for (const [cell, count] of counts.entries()) {

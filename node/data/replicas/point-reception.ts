@@ -390,7 +390,7 @@ export class PointReception {
   async #examined(): Promise<CopyAtDestination[]> {
     const { hostName, domains, room } = this.#deps;
     const { domain, generation, dataBytes, migration } = this.#begin;
-    const { copies, need, doubt } = await examineCopies(this.#deps, {
+    const { copies, need, unprovedReason } = await examineCopies(this.#deps, {
       domain,
       generation,
       source: this.#channel.peer,
@@ -400,9 +400,9 @@ export class PointReception {
       repairsEnds: true,
       hypervisor: domains.hypervisorFor(domain),
     });
-    if (doubt !== undefined) {
+    if (unprovedReason !== undefined) {
       const purge = toType`sojourn destroy ${domain.id} --purge`;
-      const reason = `this host has an older replica, and no proof of where the VM has moved since (${doubt}); if nobody needs that replica, ${purge} there deletes it`;
+      const reason = `this host has an older replica, and no proof of where the VM has moved since (${unprovedReason}); if nobody needs that replica, ${purge} there deletes it`;
       throw new NodeError("PEER_REFUSED", { host: hostName, reason });
     }
     room.promise(migration, need);

@@ -26,12 +26,12 @@ import {
 } from "../../../storage/metadata/point-records.ts";
 import { presentPoint } from "../../../storage/metadata/point-repository.ts";
 import { DomainRecord, type VbdRecord } from "../../../storage/metadata/records.ts";
+import { KeyedLock } from "../../../storage/queues.ts";
 import { copySums } from "../../../storage/sums/copy-sums.ts";
 import { fillUnknownSums } from "../../../storage/sums/scan.ts";
 import { SumFile } from "../../../storage/sums/sum-file.ts";
 import { PAGE_SUMS } from "../../../storage/sums/sum-page.ts";
 import { SumSeal } from "../../../storage/sums/sum-seal.ts";
-import { KeyedLock } from "../../../storage/turns.ts";
 import { NodeError } from "../../errors/errors.ts";
 import { checkedJson, parseCheckedJson } from "../../system/checked-json.ts";
 import { replaceFile } from "../../system/replace-file.ts";

@@ -6,7 +6,7 @@
 import { z } from "zod";
 import { messageOf } from "../../../protocol/errors.ts";
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
-import { KeyedLock } from "../../../storage/turns.ts";
+import { KeyedLock } from "../../../storage/queues.ts";
 import { makeDomainFolder } from "../../config/host-paths.ts";
 import { NodeError } from "../../errors/errors.ts";
 import { JsonFile } from "../../system/json-file.ts";

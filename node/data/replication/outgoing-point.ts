@@ -16,7 +16,7 @@ import type { BlockStore } from "../../../storage/blocks/block-store.ts";
 import { takeBuffer } from "../../../storage/blocks/bulk-buffers.ts";
 import type { Metadata } from "../../../storage/metadata/metadata.ts";
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
-import { untilAborted } from "../../../storage/turns.ts";
+import { untilAborted } from "../../../storage/queues.ts";
 import type { FaultPoints } from "../../errors/fault-points.ts";
 import { dataBytesOf } from "../../hypervisors/kernel/data-bytes.ts";
 import type { ReplicaStatus } from "../../ipc/data-side.ts";
@@ -28,15 +28,15 @@ import type { HostDomains } from "../domains/host-domains.ts";
 import type { Freezer } from "../quiesce/freezer.ts";
 import { haveSameDisks } from "../replicas/copy-files.ts";
 import { copySnapshot } from "../snapshot/copy-snapshot.ts";
-import { guardOf, type SnapshotDeps } from "../snapshot/take.ts";
-import type { GuardDeps } from "../transfer/block-reader.ts";
+import { checkerOf, type SnapshotDeps } from "../snapshot/take.ts";
+import type { DamageFilterDeps } from "../transfer/block-reader.ts";
 import { bytesOf } from "../transfer/block-sets.ts";
 import { codec } from "../transfer/codec.ts";
 import { BulkConnection, type BulkDeps } from "../transfer/connection.ts";
 import type { CopyTarget } from "../transfer/copy.ts";
 import { Packer } from "../transfer/packing/packer.ts";
 import type { RateLimiter } from "../transfer/rate-limiter.ts";
-import type { ReadGuard } from "../transfer/read-guard.ts";
+import type { ReadChecker } from "../transfer/read-checker.ts";
 import type { LackingCopies, LackingCopy } from "./lacking-copies.ts";
 import { compareDisk } from "./point-comparison.ts";
 import { PointTalk } from "./point-talk.ts";
@@ -48,7 +48,7 @@ import {
 } from "./replica-differences.ts";
 
 export type OutgoingPointDeps = SnapshotDeps &
-  GuardDeps &
+  DamageFilterDeps &
   BulkDeps & {
     domains: Pick<HostDomains, "describe" | "vbds">;
     metadata: Metadata;
@@ -84,7 +84,7 @@ type Source = {
   copies: LackingCopies;
   reader: PassReader | undefined;
   stores: readonly BlockStore[];
-  guard: ReadGuard | undefined;
+  checker: ReadChecker | undefined;
 };
 
 /**
@@ -168,12 +168,12 @@ export class OutgoingPoint {
       if (choices) await talk.tell({ type: "choices", choices });
       if (this.#request.isExported) await talk.tell({ type: "exported" });
       await this.#deps.tellDoubts?.(domain.id, host);
-      const guard = guardOf(this.#deps, copies.disks, { domain, host });
+      const checker = checkerOf(this.#deps, copies.disks, { domain, host });
       const read = copies.disks.read(async (reader) => {
         this.#ended.signal.throwIfAborted();
         const { lacks, disks } = copies;
         const stores = reader?.stores ?? domain.vbds.map((_, vbd) => disks.store(vbd));
-        const source = { copies, reader, stores, guard };
+        const source = { copies, reader, stores, checker };
         const lacking = lacks.of(host, accepted.session) ?? (await this.#findLacking(talk, source, accepted));
         this.#lacking = lacking;
         await this.#compare(talk, source, lacking);
@@ -181,7 +181,7 @@ export class OutgoingPoint {
         const point = { generation, number: 0, atMs: 0 };
         const { isFrozen, notFrozen } = await copySnapshot(this.#deps, disks, {
           reader,
-          guard,
+          checker,
           domain,
           quiesce,
           lacking,
@@ -204,7 +204,7 @@ export class OutgoingPoint {
         lacks.noteWhole(host, point);
         return { point, state };
       });
-      return read.finally(() => guard?.close());
+      return read.finally(() => checker?.close());
     });
   }
 
@@ -246,14 +246,14 @@ export class OutgoingPoint {
   /** Finds out what the replica lacks or may lack, if that is not known from the last attempt. */
   async #findLacking(
     talk: PointTalk,
-    { copies, reader, stores, guard }: Source,
+    { copies, reader, stores, checker }: Source,
     accepted: Accepted,
   ): Promise<LackingCopy> {
     const { domain, protection } = this.#request;
     const facts = {
       metadata: this.#deps.metadata,
       copies,
-      stores: stores.map((store, vbd) => guard?.searched(vbd, store) ?? store),
+      stores: stores.map((store, vbd) => checker?.searched(vbd, store) ?? store),
       accepted,
       held: talk.ownBlocks,
       signal: this.#ended.signal,
@@ -293,14 +293,14 @@ export class OutgoingPoint {
       limiter,
     } = this.#request;
     this.#deps.log.info("a replica is compared", { domain: domain.id, peer: host, ...this.comparison });
-    const guard = this.#deps.guardComparison?.({
+    const filter = this.#deps.filterComparison?.({
       domain,
       host,
       reader,
       written: () => copies.generation.written(),
       refuseChanged: copies.disks.isRunning ? undefined : () => copies.disks.refuseChanged(),
     });
-    const deps = { talk, limiter, guard, signal: this.#ended.signal };
+    const deps = { talk, limiter, filter, signal: this.#ended.signal };
     try {
       for (const [vbd, unsure] of lacking.unsure.blocks.entries()) {
         // The disk may have grown since the other host was told its size.
@@ -308,7 +308,7 @@ export class OutgoingPoint {
         await compareDisk(deps, { vbd, store, unsure, lacking: lacking.blocks[vbd]! });
       }
     } finally {
-      await guard?.close();
+      await filter?.close();
     }
     lacking.unsure = undefined;
     await reader?.harvest();

@@ -69,14 +69,16 @@ async function stopWrites(
   const { state } = await domains.hypervisor(record.hypervisor).status(record.id);
   if (isOff(state)) {
     const { written, untrusted } = await domains.writesNow(record);
-    return untrusted.every((doubt) => doubt === undefined) ? written : undefined;
+    return untrusted.every((untrustedReason) => untrustedReason === undefined) ? written : undefined;
   }
   const attachment = await domains.vbds.open(record);
   await attachment.beginWindow();
   attachment.startRounds();
   const { written, durable } = await attachment.fence();
   await durable;
-  return attachment.untrusted().every((doubt) => doubt === undefined) ? written : undefined;
+  return attachment.untrusted().every((untrustedReason) => untrustedReason === undefined)
+    ? written
+    : undefined;
 }
 
 function encoded(

@@ -11,8 +11,8 @@ import { BLOCK_SIZE_BYTES, blockCountOf } from "../../../protocol/units.ts";
 import type { BlockStore } from "../../../storage/blocks/block-store.ts";
 import { digestsOf } from "../../../storage/blocks/range-digests.ts";
 import { knownZeroes } from "../../../storage/blocks/zero-parts.ts";
-import { untilAborted } from "../../../storage/turns.ts";
-import { type ComparisonGuard, differingDigests } from "../transfer/block-reader.ts";
+import { untilAborted } from "../../../storage/queues.ts";
+import { type DamageFilter, differingDigests } from "../transfer/block-reader.ts";
 import type { RateLimiter } from "../transfer/rate-limiter.ts";
 import { Several } from "../transfer/several.ts";
 import type { PointTalk } from "./point-talk.ts";
@@ -21,7 +21,7 @@ export type ComparisonDeps = {
   talk: PointTalk;
   /** Limits the digests on the link, not the reads. */
   limiter: RateLimiter;
-  guard: ComparisonGuard | undefined;
+  filter: DamageFilter | undefined;
   signal: AbortSignal;
 };
 
@@ -107,7 +107,7 @@ function blocksRequest(unsure: BlockBitmap, start: number, end: number): HashReq
 }
 
 async function differingOf(
-  { talk, limiter, guard, signal }: ComparisonDeps,
+  { talk, limiter, filter, signal }: ComparisonDeps,
   { vbd, store, unsure }: ComparedDisk,
   request: HashRequest,
 ): Promise<number[]> {
@@ -118,8 +118,8 @@ async function differingOf(
   ]);
   const found = differingDigests(ours, theirs, request.start);
   const differing = request.level === "block" ? found.filter((block) => unsure.has(block)) : found;
-  const guarded = guard?.toSend(store, { ...request, vbd, digests: theirs, differing });
-  const toSend = guarded === undefined ? differing : await untilAborted(guarded, signal);
+  const filtered = filter?.toSend(store, { ...request, vbd, digests: theirs, differing });
+  const toSend = filtered === undefined ? differing : await untilAborted(filtered, signal);
   signal.throwIfAborted();
   return toSend;
 }

@@ -12,7 +12,7 @@ import { isOffState } from "../../../protocol/travelling-state.ts";
 import { blockCountOf } from "../../../protocol/units.ts";
 import type { TermsRecord } from "../../../storage/metadata/point-records.ts";
 import type { DomainRecord, VbdRecord } from "../../../storage/metadata/records.ts";
-import { Turns } from "../../../storage/turns.ts";
+import { SerialQueue } from "../../../storage/queues.ts";
 import { fits, NOT_FOLLOWED } from "../attachment/writes-since.ts";
 import { hangingDiskOf } from "../domains/disks/answering-disks.ts";
 import { disksOf } from "../domains/disks/closed-writes.ts";
@@ -38,7 +38,7 @@ export class PointSources {
   readonly #stored: StoredLacks;
   readonly #firstAnswers = new Map<string, Map<string, FirstAnswer>>();
   /** Several hosts may get their last point at the same time, and each adds itself to the list. */
-  readonly #noting = new Turns();
+  readonly #noting = new SerialQueue();
 
   constructor(deps: PointSourcesDeps) {
     this.#deps = deps;

@@ -13,7 +13,7 @@ import type { Point } from "../../../protocol/messages.ts";
 import type { ScheduleChange, Terms } from "../../../protocol/points/moved-schedules.ts";
 import { isOffState } from "../../../protocol/travelling-state.ts";
 import type { DomainRecord, ReplicationRecord } from "../../../storage/metadata/records.ts";
-import { untilAborted } from "../../../storage/turns.ts";
+import { untilAborted } from "../../../storage/queues.ts";
 import { NodeError } from "../../errors/errors.ts";
 import { isOff } from "../../hypervisors/hypervisor.ts";
 import type { ReplicaStatus, ReplicationRequest } from "../../ipc/data-side.ts";

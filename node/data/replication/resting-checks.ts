@@ -4,7 +4,7 @@ import { KEEP_MAX } from "../../../protocol/limits.ts";
 import type { Point } from "../../../protocol/messages.ts";
 import { isSamePoint } from "../../../protocol/points/kept.ts";
 import { nameOfPoint } from "../../../protocol/points/messages.ts";
-import { untilAborted } from "../../../storage/turns.ts";
+import { untilAborted } from "../../../storage/queues.ts";
 import type { HeldPoints } from "../../ipc/held-points.ts";
 import type { Clock } from "../../system/clock.ts";
 import type { Schedule } from "./schedule.ts";

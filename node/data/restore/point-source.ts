@@ -11,7 +11,7 @@ import { messageOf } from "../../../protocol/errors.ts";
 import { diskLayersOf } from "../../../protocol/layers.ts";
 import { RESTORE_PROTOCOL } from "../../../protocol/limits.ts";
 import type { Metadata } from "../../../storage/metadata/metadata.ts";
-import { Turns } from "../../../storage/turns.ts";
+import { SerialQueue } from "../../../storage/queues.ts";
 import type { ControlSide } from "../../ipc/control-side.ts";
 import type { RestoredState } from "../../ipc/restore-side.ts";
 import type { Clock } from "../../system/clock.ts";
@@ -193,7 +193,7 @@ export async function openRemotePoint(
   bulk.connection.outlastSilence?.();
   const channel = await bulk.open(RESTORE_PROTOCOL, signal);
   const answers = framesOf(channel);
-  const reading = new Turns();
+  const reading = new SerialQueue();
   const ask = async (request: Request): Promise<Uint8Array> => {
     // Both calls keep their order among concurrent callers.
     const sent = channel.send(jsonOf(request));

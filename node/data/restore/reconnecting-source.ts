@@ -4,7 +4,7 @@
  */
 
 import { isDeepStrictEqual } from "node:util";
-import { untilAborted } from "../../../storage/turns.ts";
+import { untilAborted } from "../../../storage/queues.ts";
 import { type CloseLater, closingWith } from "../../system/closing.ts";
 import { LinkLost, retrying } from "../transfer/connection.ts";
 import type { RestoreSource } from "./restore-source.ts";

@@ -11,7 +11,7 @@ import { existsSync } from "node:fs";
 import { dirname } from "node:path";
 import { messageOf } from "../../../protocol/errors.ts";
 import type { Reserve } from "../../../storage/files/free-space.ts";
-import { Turns } from "../../../storage/turns.ts";
+import { SerialQueue } from "../../../storage/queues.ts";
 import { makeDomainFolder } from "../../config/host-paths.ts";
 import { NodeError } from "../../errors/errors.ts";
 import { HypervisorError } from "../../hypervisors/errors.ts";
@@ -48,7 +48,7 @@ export type RestoresDeps = SwitchDeps &
 
 /** One restore. Its steps run one at a time, so that `end` can wait for the present one. */
 class Run {
-  readonly turns = new Turns();
+  readonly queue = new SerialQueue();
   readonly stop = new AbortController();
   readonly progress = { doneBytes: 0, totalBytes: 0 };
   readonly #open = new AsyncDisposableStack();
@@ -207,7 +207,7 @@ export class Restores implements RestoreSide {
     run.stop.abort(new Error("it was interrupted"));
     // This ends a step that waits for the source.
     await run.closeSource();
-    await run.turns
+    await run.queue
       .run(() => this.#settle(run))
       .finally(() => {
         run.link?.end("the transfer has already ended");
@@ -238,7 +238,7 @@ export class Restores implements RestoreSide {
     const run = this.#runs.get(id);
     if (run === undefined) throw new NodeError("RESTORE_FAILED", { reason: "it was interrupted" });
     try {
-      return await run.turns.run(async () => {
+      return await run.queue.run(async () => {
         run.stop.signal.throwIfAborted();
         return work(run);
       });

@@ -1,6 +1,6 @@
 import type { Metadata } from "../../../storage/metadata/metadata.ts";
 import type { DomainRecord, VbdRecord } from "../../../storage/metadata/records.ts";
-import { untilAborted } from "../../../storage/turns.ts";
+import { untilAborted } from "../../../storage/queues.ts";
 import type { CreateParams, SetParams, VerifyReport } from "../../contract/api.ts";
 import { NodeError } from "../../errors/errors.ts";
 import type { CpuOffer, Hypervisor } from "../../hypervisors/hypervisor.ts";

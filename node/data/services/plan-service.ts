@@ -8,7 +8,7 @@ import type {
   Foretold,
   PlannedProbe,
   PlanSide,
-  VbdLanes,
+  VbdMapRows,
   VbdPart,
   Way,
 } from "../../ipc/data-side.ts";
@@ -66,7 +66,7 @@ export class PlanService implements PlanSide {
     return this.#deps.forecasts.measureLink(host);
   }
 
-  vbdMap(query: string, part: VbdPart): Promise<VbdLanes> {
+  vbdMap(query: string, part: VbdPart): Promise<VbdMapRows> {
     return this.#maps.map(query, part);
   }
 }

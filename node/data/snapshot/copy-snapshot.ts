@@ -67,7 +67,7 @@ async function repeatSnapshot(
   };
   // A freeze makes the guest write what it has cached.
   if (reader === undefined || quiesce || !lacking.isAtSnapshot || !isEqual()) return undefined;
-  return disks.turns.run(async () => {
+  return disks.queue.run(async () => {
     const atMs = Math.round(clock.wallMs());
     if (!(await reader.isUnwritten())) return undefined;
     await before?.();
@@ -97,7 +97,7 @@ async function copyChanges(deps: SnapshotDeps, disks: Disks, asked: CopyRequest)
 
 async function copyPasses(
   disks: Disks,
-  { domain, lacking, target, reader, guard, snapshotBytesMax: bytesMax, isLate = false }: CopyRequest,
+  { domain, lacking, target, reader, checker, snapshotBytesMax: bytesMax, isLate = false }: CopyRequest,
 ): Promise<void> {
   const plan = new PassPlan(
     { bytesMax, restBytes: reader && disks.pace.restBytes, isLate },
@@ -112,7 +112,7 @@ async function copyPasses(
     collect(lacking, domain);
     // A withheld block stays lacking. A harvest shows that the guest has written it, or the snapshot finds it damaged.
     const withheld = reader && blocks.map(({ blockCount }) => new BlockBitmap(blockCount));
-    const checked = stores.map((store, vbd) => guard?.checked(vbd, store, withheld?.[vbd]) ?? store);
+    const checked = stores.map((store, vbd) => checker?.checked(vbd, store, withheld?.[vbd]) ?? store);
     await copyBlocks(sourcesOf(checked, domain, withheld), blocks, target);
     await reader?.harvest();
   }

@@ -9,7 +9,7 @@ import type { Aside } from "../../../storage/blocks/cut.ts";
 import { type FileIdentity, isUncounted, lastChangeOf } from "../../../storage/files/file-identity.ts";
 import { dropDeviceCaches } from "../../../storage/files/page-cache.ts";
 import type { DomainRecord, VbdRecord } from "../../../storage/metadata/records.ts";
-import { Turns } from "../../../storage/turns.ts";
+import { SerialQueue } from "../../../storage/queues.ts";
 import { isOff } from "../../hypervisors/hypervisor.ts";
 import type { Attachment } from "../attachment/attachment.ts";
 import { openCopy } from "../attachment/copy-attachment.ts";
@@ -32,7 +32,7 @@ export type Disks = {
   readonly isRunning: boolean;
   readonly writes: WriteTracking;
   /** Snapshots are taken one after the other, but any number of them may be read at a time. */
-  readonly turns: Turns;
+  readonly queue: SerialQueue;
   readonly pace: SpoolPace;
   /** The disk as it is now. Readers must not write to it. */
   store(vbd: VbdIndex): BlockStore;
@@ -79,7 +79,7 @@ export function runningDisks(attachment: Attachment): Disks {
     writes: WriteTracking.of(points.since, () =>
       vbds.map((vbd) => blockCountOf(attachment.store(vbd).sizeBytes)),
     ),
-    turns: new Turns(),
+    queue: new SerialQueue(),
     pace: new SpoolPace(),
     store: (vbd) => attachment.store(vbd),
     written: (vbd) => attachment.writtenOf?.(vbd),
@@ -153,7 +153,7 @@ export async function stoppedDisks(
   return {
     isRunning: false,
     writes: WriteTracking.of(since, () => files.map(({ sizeBytes }) => blockCountOf(sizeBytes))),
-    turns: new Turns(),
+    queue: new SerialQueue(),
     pace: new SpoolPace(),
     store: (vbd) => stores[vbd]!,
     written: (vbd) => written?.(vbd),

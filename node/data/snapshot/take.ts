@@ -16,12 +16,12 @@ import type { DomainRecord } from "../../../storage/metadata/records.ts";
 import type { DataDeps } from "../deps.ts";
 import type { ManagedDisks } from "../domains/changes/managed-disks.ts";
 import type { Freezer } from "../quiesce/freezer.ts";
-import type { ReadGuard, ReadGuardDeps } from "../transfer/read-guard.ts";
+import type { ReadChecker, ReadCheckerDeps } from "../transfer/read-checker.ts";
 import type { ReceptionRoom } from "../transfer/reception-room.ts";
 import type { Disks, DisksView } from "./disks.ts";
 
 export type SnapshotDeps = DataDeps<"hostName" | "paths" | "clock"> &
-  ReadGuardDeps & {
+  ReadCheckerDeps & {
     room: Pick<ReceptionRoom, "meter" | "spareBytes">;
     freezer: Pick<Freezer, "around">;
     managedDisks?: Pick<ManagedDisks, "refuseChanged">;
@@ -31,8 +31,8 @@ export type SnapshotRequest = {
   domain: DomainRecord;
   /** Freeze the guest's file systems for the snapshot. */
   quiesce?: boolean | undefined;
-  /** From `guardOf`. It checks the reads of the snapshot's stores. */
-  guard?: ReadGuard | undefined;
+  /** From `checkerOf`. It checks the reads of the snapshot's stores. */
+  checker?: ReadChecker | undefined;
   /** Awaited just before the snapshot. No other snapshot of the VM is taken in between, so numbers rise with time. */
   before?(): Promise<void>;
   /**
@@ -56,20 +56,20 @@ export type Snapshot = SnapshotFacts & {
   end(): Promise<void>;
 };
 
-/** Returns the guard for one reader of the disks, who closes it. `host` gets the blocks. */
-export function guardOf(
-  deps: ReadGuardDeps,
+/** Returns the checker for one reader of the disks, who closes it. `host` gets the blocks. */
+export function checkerOf(
+  deps: ReadCheckerDeps,
   { written, refuseChanged }: Disks,
   reader: { domain: DomainRecord; host?: string },
-): ReadGuard | undefined {
-  return deps.guardReads?.({ ...reader, written, refuseChanged });
+): ReadChecker | undefined {
+  return deps.checkReads?.({ ...reader, written, refuseChanged });
 }
 
 /** Takes a snapshot of all disks. Call this within `disks.hold`, and end the snapshot before `hold` returns. */
 export function takeSnapshot(
   { hostName, paths, clock, room, freezer, managedDisks }: SnapshotDeps,
   disks: Disks,
-  { domain, quiesce = false, guard, before, atInstant }: SnapshotRequest,
+  { domain, quiesce = false, checker, before, atInstant }: SnapshotRequest,
 ): Promise<Snapshot> {
   const { id, vbds } = domain;
   const meter = room.meter();
@@ -86,7 +86,7 @@ export function takeSnapshot(
       file: paths.asideFile(id, vbds[vbd]!.name),
       mayAdd: (bytes) => meter.take(bytes),
     }));
-  return disks.turns.run(async () => {
+  return disks.queue.run(async () => {
     await before?.();
     const freezes = quiesce && disks.isRunning;
     const { result: view, notFrozen } = freezes
@@ -103,7 +103,7 @@ export function takeSnapshot(
       ...(notFrozen !== undefined && { notFrozen }),
       stores: sizes.map((sizeBytes, vbd) => {
         const store = new SnapshotStore(view, { vbd, sizeBytes, hostName });
-        return guard?.checked(vbd, store) ?? store;
+        return checker?.checked(vbd, store) ?? store;
       }),
       drop: (vbd, run) => view.drop(vbd, run),
       end: () => view.end(),

@@ -138,7 +138,7 @@ export async function compareDigests(
     onRead,
     signal,
   }: Extract<SourceEffect, { type: "compare-digests" }> & DigestOptions,
-  guard?: ComparisonGuard,
+  filter?: DamageFilter,
 ): Promise<SourceEvent> {
   const range: DigestRange = {
     level: level === "region" ? "sparse-region" : level,
@@ -146,10 +146,10 @@ export async function compareDigests(
     count,
   };
   const lacked: BlockRun[] = [];
-  const maySkip = level === "region" && guard?.hasDoubts?.(vbd) !== true;
+  const maySkip = level === "region" && filter?.hasDoubts?.(vbd) !== true;
   const lacking = maySkip ? { digests, found: (run: BlockRun) => void lacked.push(run) } : undefined;
   const all = differingDigests(await digestsOf(store, range, { onRead, signal, lacking }), digests, start);
-  const differing = (await guard?.toSend(store, { vbd, level, start, digests, differing: all })) ?? all;
+  const differing = (await filter?.toSend(store, { vbd, level, start, digests, differing: all })) ?? all;
   return { type: "compared", attempt, vbd, level, start, count, differing, lacked };
 }
 
@@ -187,7 +187,7 @@ export type ComparedDigests = Pick<
   "vbd" | "level" | "start" | "digests"
 > & { differing: number[] };
 
-export type ComparisonGuard = {
+export type DamageFilter = {
   /** Returns `differing`, without the blocks that are damaged or in doubt here, if the other host has their other version. */
   toSend(store: BlockStore, compared: ComparedDigests): Promise<number[]>;
   /**
@@ -200,8 +200,8 @@ export type ComparisonGuard = {
   close(): Promise<void>;
 };
 
-export type GuardDeps = {
-  guardComparison?(comparison: Comparison): ComparisonGuard;
+export type DamageFilterDeps = {
+  filterComparison?(comparison: Comparison): DamageFilter;
   /** Tells a replica's host which of the VM's blocks are in doubt. Never rejects. */
   tellDoubts?(domain: string, host: string): Promise<void>;
 };

@@ -2,7 +2,7 @@
 
 import type { Frame } from "../../../protocol/wire.ts";
 import { recycle } from "../../../storage/blocks/bulk-buffers.ts";
-import { untilAborted } from "../../../storage/turns.ts";
+import { untilAborted } from "../../../storage/queues.ts";
 import { sizeOf } from "../../transport/framing.ts";
 import type { Channel } from "../../transport/network.ts";
 import type { RateLimiter } from "./rate-limiter.ts";

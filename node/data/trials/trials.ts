@@ -7,7 +7,7 @@ import { messageOf } from "../../../protocol/errors.ts";
 import type { Metadata } from "../../../storage/metadata/metadata.ts";
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
 import type { TrialRecord, TrialSchedule } from "../../../storage/metadata/trial-record.ts";
-import { Turns } from "../../../storage/turns.ts";
+import { SerialQueue } from "../../../storage/queues.ts";
 import { NodeError } from "../../errors/errors.ts";
 import type { BegunTrial, TrialOutcome, TrialRequest, TrialSide } from "../../ipc/reader-side.ts";
 import type { Log } from "../../system/log.ts";
@@ -35,9 +35,9 @@ export class Trials implements TrialSide {
   readonly #open = new Readings<Trial>();
   /** For each open test boot: resolves when its outcome is stored. */
   readonly #stored = new WeakMap<Trial, Promise<TrialOutcome>>();
-  readonly #records = new Turns();
+  readonly #records = new SerialQueue();
   /** Scheduled test boots run one at a time, because each takes a guest's memory. */
-  readonly #scheduled = new Turns();
+  readonly #scheduled = new SerialQueue();
   readonly #timers = new Map<string, NodeJS.Timeout>();
   #isStopped = false;
 

@@ -7,7 +7,7 @@
 import { closeSync, existsSync, mkdirSync, openSync, readFileSync, rmSync, writeFileSync } from "node:fs";
 import { basename, join } from "node:path";
 import { sysfsOf } from "../../../storage/files/device-number.ts";
-import { Turns } from "../../../storage/turns.ts";
+import { SerialQueue } from "../../../storage/queues.ts";
 import { systemCalls } from "../../system/libc.ts";
 import { command } from "./commands.ts";
 import { MARKED_LOOPS_FOLDER } from "./udev-rules.ts";
@@ -16,7 +16,7 @@ const LOOP_CTL_REMOVE = 0x4c81;
 /** How often to try another loop device if a different process takes the free one first. */
 const ATTACH_TRIES = 20;
 /** Files are attached one at a time, because two calls at once would find the same free device. */
-const attachments = new Turns();
+const attachments = new SerialQueue();
 
 const calls = systemCalls((libc) => ({
   ioctl: libc.func("int ioctl(int fd, unsigned long request, long value)") as (

@@ -16,7 +16,7 @@ import { setTimeout as pause } from "node:timers/promises";
 import { backOffMs } from "../../../protocol/back-off.ts";
 import { quietly } from "../../../protocol/errors.ts";
 import { sectorBytesOf } from "../../../storage/files/device-number.ts";
-import { Turns } from "../../../storage/turns.ts";
+import { SerialQueue } from "../../../storage/queues.ts";
 import { DeviceError } from "./errors.ts";
 import {
   connectDevice,
@@ -51,7 +51,7 @@ const RECONNECT_MS = { first: 1, max: 250, timeout: 60_000 } as const;
  * Callers that want to change the same device take turns. The key is the device's path, and the value is the queue
  * for that device. `asked`: the number of callers that wait or work now. At 0 the entry is removed.
  */
-const queues = new Map<string, { turns: Turns; asked: number }>();
+const queues = new Map<string, { queue: SerialQueue; asked: number }>();
 
 export type VbdWay = "served" | "native";
 
@@ -224,14 +224,14 @@ export class VbdDevice {
 
   /** Serializes changes: both the hypervisor adapter and the `Attachment` swap the lower device. */
   async #exclusive<T>(work: () => Promise<T>): Promise<T> {
-    const queue = queues.get(this.path) ?? { turns: new Turns(), asked: 0 };
-    queues.set(this.path, queue);
-    queue.asked += 1;
+    const entry = queues.get(this.path) ?? { queue: new SerialQueue(), asked: 0 };
+    queues.set(this.path, entry);
+    entry.asked += 1;
     try {
-      return await queue.turns.run(work);
+      return await entry.queue.run(work);
     } finally {
-      queue.asked -= 1;
-      if (queue.asked === 0) queues.delete(this.path);
+      entry.asked -= 1;
+      if (entry.asked === 0) queues.delete(this.path);
     }
   }
 

@@ -111,10 +111,10 @@ export class WriteTracker {
 
   /** True if every write since `begin` was recorded and tracking still goes on. */
   isRecording(): boolean {
-    return this.#doubt() === undefined;
+    return this.#untrustedReason() === undefined;
   }
 
-  #doubt(): string | undefined {
+  #untrustedReason(): string | undefined {
     if (!this.#isAttached()) return "the kernel's eBPF write tracker was removed";
     if (missesIn(this.#folder) !== this.#missesAtBegin())
       return "the kernel has skipped its eBPF write tracker";
@@ -151,8 +151,8 @@ export class WriteTracker {
    * `isRecording`.
    */
   read(): readonly BlockBitmap[] {
-    const doubt = this.#doubt();
-    if (doubt !== undefined) throw new Error(doubt);
+    const untrustedReason = this.#untrustedReason();
+    if (untrustedReason !== undefined) throw new Error(untrustedReason);
     return this.#devices.map(({ sizeBytes }, index) =>
       withPinned(this.#pin(index), (fd) => readBitmap(fd, blockCountOf(sizeBytes))),
     );

@@ -5,7 +5,7 @@
  */
 
 import { messageOf } from "../../../protocol/errors.ts";
-import { Turns } from "../../../storage/turns.ts";
+import { SerialQueue } from "../../../storage/queues.ts";
 import type { DomainFile, DomainFolder } from "../domain-folder.ts";
 import { HypervisorError } from "../errors.ts";
 import type { DomainSpec } from "../hypervisor.ts";
@@ -25,7 +25,7 @@ export type ArrivalsDeps = {
 const AGAIN_MS = 3_000;
 
 /** The state of a VM since its last arrival here. `isWhole`: all its blocks are here. `isDefined`: libvirt knows it. */
-type Stay = { isWhole: boolean; isDefined: boolean; hasWarned: boolean; turns: Turns };
+type Stay = { isWhole: boolean; isDefined: boolean; hasWarned: boolean; queue: SerialQueue };
 
 export class Arrivals {
   readonly #deps: ArrivalsDeps;
@@ -67,7 +67,7 @@ export class Arrivals {
   starting(spec: DomainSpec, start: () => Promise<unknown>): Promise<void> {
     const { elsewhere } = this.#deps;
     const stay = this.#stay(spec.id);
-    return stay.turns.run(async () => {
+    return stay.queue.run(async () => {
       // Refuse incomplete qcow2 images: QEMU reads and repairs their tables in the file, before it uses our exports.
       if (!stay.isWhole && spec.vbds.some(({ isQcow2 }) => isQcow2)) {
         const reason = "its qcow2 images still lack blocks: start it when its migration has ended";
@@ -89,7 +89,7 @@ export class Arrivals {
     const { elsewhere, definitions, folderOf, log } = this.#deps;
     const stay = this.#stay(id);
     try {
-      await stay.turns.run(async () => {
+      await stay.queue.run(async () => {
         const spec = (await folderOf(id).domain())?.spec;
         if (spec === undefined || !elsewhere.isLacking(uuidOf(spec))) return;
         if (!stay.isDefined) await definitions.give(await this.#withPaths(spec), { isNew: true });
@@ -115,7 +115,7 @@ export class Arrivals {
       isWhole: false,
       isDefined: false,
       hasWarned: false,
-      turns: new Turns(),
+      queue: new SerialQueue(),
     };
     this.#stays.set(id, stay);
     return stay;

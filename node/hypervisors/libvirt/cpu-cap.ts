@@ -6,7 +6,7 @@
 import { setTimeout as pause } from "node:timers/promises";
 import { z } from "zod";
 import { DEFAULT_PERIOD_US, quotaFor } from "../cpu-quota.ts";
-import { GuardedCap } from "../guarded-cap.ts";
+import { WatchedCap } from "../watched-cap.ts";
 import type { Libvirt } from "./libvirt.ts";
 import { isRefusal, unlessRefused } from "./libvirt-error.ts";
 import { elementsAt, parseXml, replaced, textAt } from "./xml.ts";
@@ -33,8 +33,8 @@ const UNDO = `for socket in virtqemud-sock libvirt-sock; do
   done
 done`;
 
-export function libvirtCpuCap({ libvirt, runDir, socketFolder, uuidOf }: Deps): GuardedCap<LibvirtCapNote> {
-  return new GuardedCap<LibvirtCapNote>(
+export function libvirtCpuCap({ libvirt, runDir, socketFolder, uuidOf }: Deps): WatchedCap<LibvirtCapNote> {
+  return new WatchedCap<LibvirtCapNote>(
     {
       note: LibvirtCapNote,
       // libvirt gives each vCPU the same quota, so assume that every vCPU is as busy as the busiest.

@@ -12,7 +12,6 @@ import type { Log } from "../../system/log.ts";
 import { DomainFolder, type ProcessFile } from "../domain-folder.ts";
 import { badState, HypervisorError } from "../errors.ts";
 import { FramedIncomingMemory } from "../framed-memory.ts";
-import type { GuardedCap } from "../guarded-cap.ts";
 import {
   type Adoption,
   type ArrivingDomain,
@@ -43,6 +42,7 @@ import { connectVbds } from "../qmp/libvirt-switch.ts";
 import type { QmpClient } from "../qmp/qmp-client.ts";
 import type { QmpLease } from "../qmp/qmp-connections.ts";
 import { type VolumeStore, volumeStoreOf } from "../volume-stores.ts";
+import type { WatchedCap } from "../watched-cap.ts";
 import { Arrivals, bootedFile, pathsOf } from "./arrivals.ts";
 import { ArrivingDisks } from "./arriving-disks.ts";
 import { libvirtCommonCpu } from "./common-cpu.ts";
@@ -146,7 +146,7 @@ export class LibvirtHypervisor implements Hypervisor, Adoption, Compatibility, M
   readonly overlays: LibvirtLayers;
   readonly measureMemory: NonNullable<Hypervisor["measureMemory"]>;
   readonly machines: LibvirtMachines;
-  readonly cpuCap: GuardedCap<LibvirtCapNote>;
+  readonly cpuCap: WatchedCap<LibvirtCapNote>;
   readonly commonCpu: CommonCpu;
   readonly volumes: VolumeStore | undefined;
 

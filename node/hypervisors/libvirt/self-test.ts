@@ -10,7 +10,7 @@ import { join } from "node:path";
 import { buffer } from "node:stream/consumers";
 import { setTimeout as pause } from "node:timers/promises";
 import { messageOf, quietly } from "../../../protocol/errors.ts";
-import { untilAborted } from "../../../storage/turns.ts";
+import { untilAborted } from "../../../storage/queues.ts";
 import { listening } from "../../system/listening.ts";
 import { SLOW_MS } from "../../system/run.ts";
 import { LibvirtConnections } from "./connections.ts";

@@ -6,9 +6,9 @@
 import { readFileSync } from "node:fs";
 import { setTimeout as pause } from "node:timers/promises";
 import { quotaFor } from "../cpu-quota.ts";
-import { GuardedCap } from "../guarded-cap.ts";
 import type { CpuCap } from "../hypervisor.ts";
 import { capThreads, ThreadGroup, threadGroupOf, uncapScript, uncapThreads } from "../thread-cgroup.ts";
+import { WatchedCap } from "../watched-cap.ts";
 import { type QemuAccess, type Vcpus, vcpusOf } from "./vcpu-threads.ts";
 
 const MEASURE_MS = 300;
@@ -16,7 +16,7 @@ const MEASURE_MS = 300;
 const TICK_MS = 10;
 
 export function qemuCpuCap(deps: QemuAccess): CpuCap {
-  return new GuardedCap(
+  return new WatchedCap(
     {
       note: ThreadGroup,
       usedCores: async (id) => {

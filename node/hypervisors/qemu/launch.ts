@@ -1,5 +1,5 @@
 /**
- * Starts a VM's QEMU. If this host allows it, QEMU runs under a user id of its own and in a sandbox (`guarded` in the
+ * Starts a VM's QEMU. If this host allows it, QEMU runs under a user id of its own and in a sandbox (`sandboxed` in the
  * code), and inherits the descriptors of all that it needs. Otherwise it runs as the daemon's user and opens its files
  * itself.
  */
@@ -14,7 +14,7 @@ import { kvmAccess } from "./kvm-access.ts";
 import { limitQemu } from "./limits.ts";
 import { openParts } from "./opened-parts.ts";
 import { launchQemu, type QemuExit } from "./qemu-process.ts";
-import { type Guard, guardingOf, needForRoot } from "./sandbox.ts";
+import { needForRoot, type Sandbox, sandboxingOf } from "./sandbox.ts";
 
 export type LaunchDeps = {
   spec: DomainSpec;
@@ -40,8 +40,8 @@ export async function launchDomain(
   const { spec, config, mode, args, host, guestSockets } = deps;
   const { qmp, secondsMax, onExit } = deps;
   const { executable } = host;
-  const guard = guestSockets === undefined ? undefined : await sandboxFor(deps);
-  if (guestSockets === undefined || guard === undefined)
+  const sandbox = guestSockets === undefined ? undefined : await sandboxFor(deps);
+  if (guestSockets === undefined || sandbox === undefined)
     return launchQemu(folder, { executable, args, qmp, onExit, secondsMax });
   const kvm = await kvmAccess(host);
   const options = { config, vbds: spec.vbds, host, guestSockets, passesKvm: kvm.isPassed };
@@ -51,10 +51,10 @@ export async function launchDomain(
     throw error;
   });
   try {
-    const { uid, gid } = guard.idsOf(spec.id);
+    const { uid, gid } = sandbox.idsOf(spec.id);
     const ids = { uid, gid: kvm.gid ?? gid };
     const sandboxedArgs = [
-      ...(guard.sandbox === undefined ? [] : ["-sandbox", guard.sandbox]),
+      ...(sandbox.seccomp === undefined ? [] : ["-sandbox", sandbox.seccomp]),
       ...qemuArguments({ ...spec, vbds: asGuestsSee(spec.vbds) }, config, {
         folder,
         host,
@@ -68,7 +68,7 @@ export async function launchDomain(
       qmp,
       onExit,
       secondsMax,
-      guarded: { ids, opened },
+      sandboxed: { ids, opened },
     });
     await limitQemu(launched.pid, spec);
     return { ...launched, uid };
@@ -88,12 +88,12 @@ export function asGuestsSee(vbds: readonly VbdAttachment[]): VbdAttachment[] {
   });
 }
 
-async function sandboxFor({ spec, config, host, log }: LaunchDeps): Promise<Guard | undefined> {
-  const { guard } = await guardingOf(host);
+async function sandboxFor({ spec, config, host, log }: LaunchDeps): Promise<Sandbox | undefined> {
+  const { sandbox } = await sandboxingOf(host);
   // If the administrator has named a user (`qemu.user`), every VM's QEMU runs as that user, even if the VM would need
   // root.
   const reason = host.user === undefined ? needForRoot(config, host) : undefined;
-  if (guard === undefined || reason === undefined) return guard;
+  if (sandbox === undefined || reason === undefined) return sandbox;
   log?.warn("QEMU runs as root, without a sandbox", { domain: spec.id, reason });
   return undefined;
 }

@@ -25,7 +25,7 @@ export async function launchQemu(
     executable,
     args,
     qmp,
-    guarded,
+    sandboxed,
     secondsMax,
     onExit,
   }: {
@@ -35,7 +35,7 @@ export async function launchQemu(
     /**
      * Only for a QEMU in a sandbox: the user and group id under which it runs, and the descriptors that it inherits.
      */
-    guarded?: { ids: { uid: number; gid: number }; opened: Inherited };
+    sandboxed?: { ids: { uid: number; gid: number }; opened: Inherited };
     /** Ends QEMU after this time, even if this process has died by then. `process.json` then has the pid of `timeout`. */
     secondsMax?: number | undefined;
     onExit: (exit: QemuExit) => void;
@@ -53,8 +53,8 @@ export async function launchQemu(
       // Run QEMU in a session of its own, so that neither a terminal's signals nor the end of the daemon reach it.
       detached: true,
       cwd: "/",
-      stdio: ["ignore", log.fd, log.fd, ...(guarded?.opened.fds ?? [])],
-      ...guarded?.ids,
+      stdio: ["ignore", log.fd, log.fd, ...(sandboxed?.opened.fds ?? [])],
+      ...sandboxed?.ids,
       env: { PATH: process.env.PATH ?? "" },
     }).catch((error: Error) => void ended.resolve(error));
     child?.once("exit", (code, signal) => {
@@ -62,10 +62,10 @@ export async function launchQemu(
       onExit({ code, signal });
     });
     child?.unref();
-    if (child !== undefined) folder.writeProcess(child.pid, { isGuarded: guarded !== undefined });
+    if (child !== undefined) folder.writeProcess(child.pid, { isGuarded: sandboxed !== undefined });
     // QEMU has its own copies of the descriptors now. If QEMU ended while this process kept the sockets open, clients
     // could still connect to them.
-    guarded?.opened.close();
+    sandboxed?.opened.close();
     const lease = await Promise.race([connected(qmp, folder.controlPath, ended.promise), ended.promise]);
     if ("client" in lease) return { pid: child!.pid, lease };
     // Rethrow if the host has run out of a resource: that is not QEMU's fault.

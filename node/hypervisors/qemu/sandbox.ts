@@ -16,18 +16,18 @@ import { standIns } from "./stand-ins.ts";
 
 export type Ids = { uid: number; gid: number };
 
-export type Guard = {
+export type Sandbox = {
   /** Returns the user and group id under which the VM's QEMU runs. */
   idsOf(domain: string): Ids;
   /** The value of QEMU's option `-sandbox`; undefined if this QEMU or this kernel lacks seccomp. */
-  sandbox: string | undefined;
+  seccomp: string | undefined;
 };
 
 /**
  * How well this host can sandbox QEMU. `lacks`: which part of this protection the host cannot give. `remedy`: how to
  * change that. `sojourn doctor` shows both.
  */
-export type Guarding = { guard?: Guard; lacks?: string; remedy?: string };
+export type Sandboxing = { sandbox?: Sandbox; lacks?: string; remedy?: string };
 
 type Options = Pick<QemuHostOptions, "executable" | "user">;
 
@@ -44,13 +44,13 @@ const OWN_IDS = { first: 0x7000_0000, count: 0x0800_0000 };
 /** Used if the daemon runs in a container that does not have the ids above. */
 const NOBODY: Ids = { uid: 65_534, gid: 65_534 };
 
-const found = new Map<string, Guarding>();
+const found = new Map<string, Sandboxing>();
 
 /**
  * Finds out, by trying, how well this host can protect itself from its QEMUs. Throws HYPERVISOR_PROCESS_FAILED if
  * this host does not know the user that `qemu.user` names.
  */
-export async function guardingOf({ executable, user }: Options): Promise<Guarding> {
+export async function sandboxingOf({ executable, user }: Options): Promise<Sandboxing> {
   // Only root can run QEMU as another user. Without root, QEMU has no privileges to drop anyway.
   if (process.geteuid?.() !== 0) return {};
   if (user === "root" || user === "0")
@@ -58,14 +58,14 @@ export async function guardingOf({ executable, user }: Options): Promise<Guardin
   const key = JSON.stringify([executable, user]);
   const known = found.get(key);
   if (known !== undefined) return known;
-  const guarding = await tried({ executable, user });
+  const sandboxing = await tried({ executable, user });
   // Remember the result only if this host lacks nothing. Otherwise test again next time, because the missing part may
   // be installed meanwhile.
-  if (guarding.lacks === undefined) found.set(key, guarding);
-  return guarding;
+  if (sandboxing.lacks === undefined) found.set(key, sandboxing);
+  return sandboxing;
 }
 
-async function tried({ executable, user }: Options): Promise<Guarding> {
+async function tried({ executable, user }: Options): Promise<Sandboxing> {
   const idsOf = user === undefined ? ownIds() : await idsOfUser(user);
   if (descriptorCalls() === undefined) {
     if (user !== undefined)
@@ -89,10 +89,10 @@ async function tried({ executable, user }: Options): Promise<Guarding> {
       return false;
     }
   };
-  if (await starts(["-sandbox", SANDBOX])) return { guard: { idsOf, sandbox: SANDBOX } };
+  if (await starts(["-sandbox", SANDBOX])) return { sandbox: { idsOf, seccomp: SANDBOX } };
   if (user !== undefined || (await starts([])))
     return {
-      guard: { idsOf, sandbox: undefined },
+      sandbox: { idsOf, seccomp: undefined },
       lacks: "seccomp: this QEMU or this kernel has none",
       remedy: "install a QEMU with seccomp support, such as your distribution's",
     };
@@ -102,7 +102,7 @@ async function tried({ executable, user }: Options): Promise<Guarding> {
   };
 }
 
-function ownIds(): Guard["idsOf"] {
+function ownIds(): Sandbox["idsOf"] {
   const { first, count } = OWN_IDS;
   if (!isMapped(first, count)) return () => NOBODY;
   return (domain) => {
@@ -121,7 +121,7 @@ function isMapped(first: number, count: number): boolean {
 }
 
 /** Reads `user`: a name, a user id, or a user id and a group id with a colon between them, as `chown` takes them. */
-async function idsOfUser(user: string): Promise<Guard["idsOf"]> {
+async function idsOfUser(user: string): Promise<Sandbox["idsOf"]> {
   const [, uid, gid = uid] = /^(\d+)(?::(\d+))?$/.exec(user) ?? [];
   if (uid !== undefined) return () => ({ uid: Number(uid), gid: Number(gid) });
   try {

@@ -20,7 +20,7 @@ import { isRecord } from "../../system/json-object.ts";
 import { LineSplitter } from "../../system/lines.ts";
 import type { QmpArguments, QmpCommandName, QmpReturn } from "./commands.ts";
 import { QmpError } from "./errors.ts";
-import { JobGuard, NODE_QUERIES } from "./job-guard.ts";
+import { JobBarrier, NODE_QUERIES } from "./job-barrier.ts";
 
 export { ignoreRefusal } from "./errors.ts";
 
@@ -68,7 +68,7 @@ export class QmpClient {
   readonly #lossListeners = new Set<(loss: QmpError) => void>();
   /** Requests that cannot be sent yet, because bytes before them have not left this process. */
   readonly #unsent: Request[] = [];
-  readonly #jobs = new JobGuard(this);
+  readonly #jobs = new JobBarrier(this);
   #version: QmpVersion | undefined;
   #loss: QmpError | undefined;
   #errno: string | undefined;
@@ -152,7 +152,7 @@ export class QmpClient {
 
   /**
    * Runs a command. Throws QMP_ERROR with QEMU's own text if it fails. Throws QMP_CLOSED if the connection ends first: it is
-   * then not known whether the command was carried out. A query of block nodes may throw VBD_BUSY: see job-guard.ts.
+   * then not known whether the command was carried out. A query of block nodes may throw VBD_BUSY: see job-barrier.ts.
    */
   execute<Name extends QmpCommandName>(command: Name, ...args: QmpArguments<Name>): Promise<QmpReturn<Name>> {
     const send = (): Promise<QmpReturn<Name>> => this.#request(undefined, command, ...args);

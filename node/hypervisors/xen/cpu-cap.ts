@@ -2,7 +2,7 @@
 
 import { setTimeout as pause } from "node:timers/promises";
 import { z } from "zod";
-import { GuardedCap } from "../guarded-cap.ts";
+import { WatchedCap } from "../watched-cap.ts";
 import type { Xl } from "./xl.ts";
 
 /** `ownCap`: the VM's own cap, 0 if it has none. */
@@ -26,13 +26,13 @@ export function xenCpuCap({
   xl: Xl;
   command: string;
   runDir: string;
-}): GuardedCap<XenCapNote> {
+}): WatchedCap<XenCapNote> {
   const domidOf = async (uuid: string): Promise<number> => {
     const domain = await xl.find(uuid);
     if (domain === undefined) throw new Error("Xen has no such domain");
     return domain.domid;
   };
-  return new GuardedCap<XenCapNote>(
+  return new WatchedCap<XenCapNote>(
     {
       note: XenCapNote,
       usedCores: async (id) => {

@@ -8,12 +8,11 @@ import { rm, writeFile } from "node:fs/promises";
 import { join } from "node:path";
 import { setTimeout as pause } from "node:timers/promises";
 import { backOffMs } from "../../../protocol/back-off.ts";
-import { Turns } from "../../../storage/turns.ts";
+import { SerialQueue } from "../../../storage/queues.ts";
 import type { HostDifference } from "../../ipc/data-side.ts";
 import type { Log as HostLog } from "../../system/log.ts";
 import { type DomainFile, DomainFolder } from "../domain-folder.ts";
 import { badSpec, badState, HypervisorError } from "../errors.ts";
-import type { GuardedCap } from "../guarded-cap.ts";
 import {
   type CommonCpu,
   type Compatibility,
@@ -30,6 +29,7 @@ import { KnownEnds } from "../known-ends.ts";
 import type { ReadOnlyFiles } from "../layer-support.ts";
 import type { QmpConnections } from "../qmp/qmp-connections.ts";
 import { type VolumeStore, volumeStoreOf, XEN_SECTOR_BYTES } from "../volume-stores.ts";
+import type { WatchedCap } from "../watched-cap.ts";
 import { Arrivals } from "./arrivals.ts";
 import { preferBackEnds } from "./back-end-threads.ts";
 import { installBlockScript } from "./block-script.ts";
@@ -114,7 +114,7 @@ export class XenHypervisor implements Hypervisor, Compatibility {
   readonly manager = undefined;
   readonly files: ReadOnlyFiles | undefined;
   readonly measureMemory = undefined;
-  readonly cpuCap: GuardedCap<XenCapNote>;
+  readonly cpuCap: WatchedCap<XenCapNote>;
   readonly selfCheck = undefined;
   readonly resizeVbds = undefined;
   readonly newSettings = (config: string): string => config;
@@ -148,7 +148,7 @@ export class XenHypervisor implements Hypervisor, Compatibility {
     this.#onShutdown();
   });
   readonly #endPreference = preferBackEnds(() => this.#domids());
-  readonly #turns = new Turns();
+  readonly #queue = new SerialQueue();
   #retry: NodeJS.Timeout | undefined;
   /** How many times in a row the handling of shutdowns has failed. */
   #failures = 0;
@@ -612,7 +612,7 @@ export class XenHypervisor implements Hypervisor, Compatibility {
       hasFailed = true;
       this.#log?.warn("a VM's shutdown could not be handled", { ...(domain && { domain }), error });
     };
-    const handled = this.#turns.run(async () => {
+    const handled = this.#queue.run(async () => {
       const domains = await this.#xl.list();
       for (const domain of domains)
         await this.#endWithoutXl(domain).catch((error: unknown) => failed(error, domain.uuid));

@@ -4,7 +4,7 @@ import { fork } from "node:child_process";
 import { closeSync, readFileSync } from "node:fs";
 import { Socket } from "node:net";
 import { fileURLToPath } from "node:url";
-import { Lanes } from "../../../storage/turns.ts";
+import { Semaphore } from "../../../storage/queues.ts";
 import { begun, type Child, type Spawner } from "../child-process.ts";
 import { descriptorCalls } from "../descriptors.ts";
 import { childPort, Rpc } from "../rpc.ts";
@@ -46,11 +46,11 @@ export async function launchSpawner(onLost: () => void): Promise<Spawner & { pid
   }
   child.once("exit", onLost);
   // One start at a time, so that the descriptors on the socket belong to it.
-  const turns = new Lanes(1);
+  const slots = new Semaphore(1);
   return {
     pid: child.pid!,
     run: (program, args, options) => calls.run(program, args, { env: process.env, ...options }),
-    start: (program, args, options) => turns.run(() => start({ calls, socket }, [program, args], options)),
+    start: (program, args, options) => slots.run(() => start({ calls, socket }, [program, args], options)),
   };
 }
 

@@ -1,6 +1,6 @@
 /** Connects to a host with a relay's help (a "meeting"). Tries one relay after the other until one works. */
 
-import { untilAborted } from "../../../storage/turns.ts";
+import { untilAborted } from "../../../storage/queues.ts";
 import type { HostId, Way } from "../network.ts";
 import type { Seat } from "./attend.ts";
 

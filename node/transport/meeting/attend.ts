@@ -2,7 +2,7 @@
 
 import { isIPv6, type Socket } from "node:net";
 import { setTimeout as pause } from "node:timers/promises";
-import { untilAborted } from "../../../storage/turns.ts";
+import { untilAborted } from "../../../storage/queues.ts";
 import { setRoundTripBeyond } from "../socket-options.ts";
 import { beginConnecting, connectToAny, type IsNarrow } from "./sockets.ts";
 import { canonicalIp, globalIpv6, mayPunch } from "./targets.ts";

@@ -11,7 +11,7 @@ import type { TLSSocket } from "node:tls";
 import type { AbortOptions } from "@libp2p/interface";
 import { AbstractMultiaddrConnection } from "@libp2p/utils";
 import type { Uint8ArrayList } from "uint8arraylist";
-import { untilAborted } from "../../../storage/turns.ts";
+import { untilAborted } from "../../../storage/queues.ts";
 import { readExactly } from "../cluster-proof.ts";
 import { settingsOf, takePlaceOf } from "../tls-connection.ts";
 import { Pipeline } from "./pipeline.ts";

@@ -9,7 +9,7 @@ import type { Socket } from "node:net";
 import { setImmediate } from "node:timers/promises";
 import { toError } from "../../../protocol/errors.ts";
 import { BULK_BYTES_MIN, hold, takeBuffer } from "../../../storage/blocks/bulk-buffers.ts";
-import { Turns } from "../../../storage/turns.ts";
+import { SerialQueue } from "../../../storage/queues.ts";
 import { sizeOf } from "../framing.ts";
 import { isFar } from "../pace.ts";
 import { tcpInfo } from "../socket-options.ts";
@@ -52,7 +52,7 @@ export class Pipeline {
   readonly #early = new Map<number, number>();
   #earlyBytes = 0;
   readonly #endedStreams = new Set<number>();
-  readonly #writes = new Turns();
+  readonly #writes = new SerialQueue();
   #waitingWrites = 0;
   #muxerBytes = 0;
 

@@ -6,7 +6,7 @@ import { checkFamilies } from "../../../node/api/health/check-metrics.ts";
 import { brief, checkProblems } from "../../../node/api/health/check-problems.ts";
 import { OwnChecks } from "../../../node/api/health/known-checks.ts";
 import { checkFields } from "../../../node/cli/last-checks.ts";
-import type { CopyCheck, DomainDetail, DomainRow, Want } from "../../../node/contract/api.ts";
+import type { CopyCheck, DomainDetail, DomainRow, StatusProblem } from "../../../node/contract/api.ts";
 import type { Finding } from "../../../node/contract/schemas/checks.ts";
 import { isShort } from "../../../node/control/commands/far-reading.ts";
 
@@ -23,7 +23,7 @@ function found(kind: Finding["kind"], more: Partial<Finding> = {}): Finding {
   return { kind, disk: "root", bytes: 4096, ranges: [{ offset: 8192, length: 4096 }], ...more };
 }
 
-function wantsOf(copy: Partial<CopyCheck>): Want[] {
+function statusProblemsOf(copy: Partial<CopyCheck>): StatusProblem[] {
   return checkProblems({
     domains: [{ id: "id", hostName: "alpha" } as DomainRow],
     checks: [{ ...NEW, ...copy }],
@@ -37,14 +37,14 @@ test.each<[string, Partial<CopyCheck>, string, boolean]>([
   ["a mended replica", { findings: [found("mended")] }, "COPY_MENDED", false],
   ["an incomplete check", { problem: "alpha does not answer" }, "COPY_NOT_CHECKED", false],
 ])("`status` reports %s with a command", (_, copy, code, isUrgent) => {
-  expect(wantsOf(copy)).toMatchObject([
+  expect(statusProblemsOf(copy)).toMatchObject([
     { code, isUrgent, domain: "web", host: "beta", remedy: expect.stringContaining("`sojourn ") },
   ]);
 });
 
 test("a new replica is no problem, and the remedy for a conflict names the VM's host", () => {
-  expect(wantsOf({})).toEqual([]);
-  expect(wantsOf({ findings: [found("conflict")] })[0]?.remedy).toContain("on alpha");
+  expect(statusProblemsOf({})).toEqual([]);
+  expect(statusProblemsOf({ findings: [found("conflict")] })[0]?.remedy).toContain("on alpha");
 });
 
 test("a copy with many findings still reaches other hosts, with the urgent one", () => {
@@ -56,7 +56,7 @@ test("a copy with many findings still reaches other hosts, with the urgent one",
     findings: [...Array(255).fill(old), found("damaged")],
   });
   expect(isShort(told)).toBe(true);
-  expect(wantsOf(told)[0]?.isUrgent).toBe(true);
+  expect(statusProblemsOf(told)[0]?.isUrgent).toBe(true);
 });
 
 test("damage stays known while the data process does not answer", async () => {

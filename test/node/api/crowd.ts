@@ -96,7 +96,7 @@ export async function crowdHandlers(all: GossipHosts, { hosts, domainsEach }: Cr
     freeBytes: async () => 0,
     singleCopy: { has: () => false },
     hypervisors: async () => [],
-    doubts: async () => [],
+    warnings: async () => [],
     httpUrl: () => undefined,
     httpTaken: () => undefined,
     clock: new ClusterClock(systemClock),

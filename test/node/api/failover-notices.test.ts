@@ -6,7 +6,7 @@ import { join } from "node:path";
 import { afterEach, beforeEach, expect, test } from "vitest";
 import { Acknowledgements } from "../../../node/api/acknowledgements.ts";
 import { alarmOf } from "../../../node/api/domains/advice.ts";
-import { failoverWants } from "../../../node/api/failover/failover-notices.ts";
+import { failoverNotices } from "../../../node/api/failover/failover-notices.ts";
 import { failoverOf, failoverText } from "../../../node/api/failover/failovers.ts";
 import { lostHosts } from "../../../node/api/failover/lost-hosts.ts";
 import { NO_LOG } from "../../../node/system/log.ts";
@@ -60,7 +60,7 @@ test("an operator's adoption is no failover, and a failover of another day has i
 test("the notice names the line that moves the VM back, unless it is back", () => {
   const remedyOn = (hostName: string): string | undefined => {
     const domains = [{ ...domainRow, host: `id-of-${hostName}`, hostName }];
-    return failoverWants({ domains, failovers: [failoverWith(POINT)], now: NOW })[0]?.remedy;
+    return failoverNotices({ domains, failovers: [failoverWith(POINT)], now: NOW })[0]?.remedy;
   };
   expect(remedyOn("beta")).toMatch(/^`sojourn migrate web alpha` on beta moves it back.* --acknowledge web`/);
   expect(remedyOn("alpha")).toBe("`sojourn status --acknowledge web` ends this notice");

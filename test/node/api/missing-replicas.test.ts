@@ -10,7 +10,7 @@ const [alpha, beta] = hostRows as readonly [HostRow, HostRow];
 const PROTECT = expect.stringContaining("`sojourn protect web --on HOST` on alpha");
 const toBeta = { host: beta.host, hostName: "beta" };
 
-function wantsOf(state: MemberRow["state"], row: DomainRow): unknown {
+function statusProblemsOf(state: MemberRow["state"], row: DomainRow): unknown {
   const facts = { members: [alpha, { ...beta, state }], domains: [row], isSingleCopy: () => false };
   return [...lateCopies(facts), ...missingReplicas(facts)];
 }
@@ -18,19 +18,19 @@ function wantsOf(state: MemberRow["state"], row: DomainRow): unknown {
 test.each(["dead", "revoked"] as const)(
   "a VM that is replicated only to a %s host needs another replica",
   (state) => {
-    expect(wantsOf(state, { ...domainRow, protection: [toBeta] })).toMatchObject([
+    expect(statusProblemsOf(state, { ...domainRow, protection: [toBeta] })).toMatchObject([
       { says: expect.stringContaining("beta is down or no longer a member"), domain: "web", remedy: PROTECT },
     ]);
-    expect(wantsOf(state, { ...domainRow, protection: [toBeta, { host: "G", hostName: "gamma" }] })).toEqual(
-      [],
-    );
+    expect(
+      statusProblemsOf(state, { ...domainRow, protection: [toBeta, { host: "G", hostName: "gamma" }] }),
+    ).toEqual([]);
   },
 );
 
 test("a copy on a revoked host is no second copy", () => {
   const row = { ...domainRow, replicas: [{ hostName: "beta", generation: domainRow.generation }] };
-  expect(wantsOf("alive", row)).toEqual([]);
-  expect(wantsOf("revoked", row)).toMatchObject([{ code: "COPY_MISSING", remedy: PROTECT }]);
+  expect(statusProblemsOf("alive", row)).toEqual([]);
+  expect(statusProblemsOf("revoked", row)).toMatchObject([{ code: "COPY_MISSING", remedy: PROTECT }]);
 });
 
 test.for([
@@ -38,7 +38,7 @@ test.for([
   { hostName: "beta", generation: domainRow.generation, kind: "left-over" as const },
 ])("a copy that gets no more writes is no replica: %o", (copy) => {
   const row = { ...domainRow, replicas: [copy] };
-  expect(wantsOf("alive", row)).toMatchObject([{ code: "COPY_MISSING", domain: "web" }]);
+  expect(statusProblemsOf("alive", row)).toMatchObject([{ code: "COPY_MISSING", domain: "web" }]);
   // The VM has just moved, and its new host says that it replicates there.
   const replicated = new Map([
     [row.id, { domain: row.id, generation: row.generation, protection: [toBeta] }],

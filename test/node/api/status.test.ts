@@ -5,7 +5,13 @@ import { MigrationBook } from "../../../node/api/migrations/migration-book.ts";
 import { foreignPaths } from "../../../node/api/status/foreign-paths.ts";
 import { type StatusFacts, statusOf } from "../../../node/api/status/status.ts";
 import { triedHere } from "../../../node/api/trials/tried-copies.ts";
-import type { DomainRow, HostRow, MemberRow, Migration, WantCode } from "../../../node/contract/api.ts";
+import type {
+  DomainRow,
+  HostRow,
+  MemberRow,
+  Migration,
+  StatusProblemCode,
+} from "../../../node/contract/api.ts";
 import { METHODS } from "../../../node/contract/methods.ts";
 import { ApiError } from "../../../node/errors/control-errors.ts";
 import { domainRecord } from "../../contract/metadata-records.ts";
@@ -133,7 +139,12 @@ describe("when a user asks for the status", () => {
   };
   const newer = { hostName: "beta", generation: 4 };
   const conflict = [alpha, beta].map(({ host, hostName }) => ({ host, hostName, generation: 3 }));
-  const cases: readonly [code: WantCode, isUrgent: boolean, facts: Partial<StatusFacts>, says: string][] = [
+  const cases: readonly [
+    code: StatusProblemCode,
+    isUrgent: boolean,
+    facts: Partial<StatusFacts>,
+    says: string,
+  ][] = [
     [
       "DOMAIN_CONFLICT",
       true,
@@ -240,7 +251,7 @@ describe("when a user asks for the status", () => {
     [
       "SETTING_DOUBTFUL",
       true,
-      { doubts: [{ found: "name stands twice", costs: "only the last one counts", remedy: "delete one" }] },
+      { warnings: [{ found: "name stands twice", costs: "only the last one counts", remedy: "delete one" }] },
       "On alpha name stands twice; only the last one counts",
     ],
     [

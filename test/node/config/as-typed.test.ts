@@ -109,9 +109,9 @@ test.each<[text: string, said: RegExp]>([
 });
 
 /** Reads the configuration, and returns what `status` and `doctor` would say of it. */
-async function doubtsIn(text: string, flags = {}): Promise<{ config: NodeConfig; said: string[] }> {
-  const { config, doubts } = await load(text, flags);
-  return { config, said: doubts.map(({ found, costs, remedy }) => `${found}; ${costs}. ${remedy}`) };
+async function warningsIn(text: string, flags = {}): Promise<{ config: NodeConfig; said: string[] }> {
+  const { config, warnings } = await load(text, flags);
+  return { config, said: warnings.map(({ found, costs, remedy }) => `${found}; ${costs}. ${remedy}`) };
 }
 
 test.each<[text: string, said: RegExp, released: object]>([
@@ -156,7 +156,7 @@ test.each<[text: string, said: RegExp, released: object]>([
   "a daemon starts with %s as before, and the doubtful setting is reported",
   async (text, said, released) => {
     // `up` always passes the data folder.
-    const { config, said: reported } = await doubtsIn(text, { dataDir });
+    const { config, said: reported } = await warningsIn(text, { dataDir });
     expect(reported).toEqual([expect.stringMatching(said)]);
     expect(config).toMatchObject({ dataDir, ...released });
   },
@@ -168,21 +168,21 @@ test.each([
   '{ "name": "a", "name": "a" }',
   `{ "discovery": { "seeds": ["${SEED}"] }, "control": { "announce": "/dns4/a.example.org/tcp/4701" } }`,
 ])("the configuration %s is not doubted", async (text) => {
-  expect((await doubtsIn(text)).said).toEqual([]);
-  expect((await doubtsIn(JSON.stringify({ dataDir }))).said).toEqual([]);
+  expect((await warningsIn(text)).said).toEqual([]);
+  expect((await warningsIn(JSON.stringify({ dataDir }))).said).toEqual([]);
 });
 
 test.each(["config.json.txt", "Config.json", "config.jsonc", "config.json "])(
   "a configuration that is called %j is not read, and status says so",
   async (name) => {
     const folder = await mkdtemp(join(dataDir, "named-"));
-    expect((await loadConfig(folder)).doubts).toEqual([]);
+    expect((await loadConfig(folder)).warnings).toEqual([]);
     await writeFile(join(folder, name), "{}");
-    expect((await loadConfig(folder)).doubts).toEqual([
+    expect((await loadConfig(folder)).warnings).toEqual([
       expect.objectContaining({ remedy: toType`mv ${join(folder, name)} ${join(folder, "config.json")}` }),
     ]);
     await writeFile(join(folder, "config.json"), "{}");
-    expect((await loadConfig(folder)).doubts).toEqual([]);
+    expect((await loadConfig(folder)).warnings).toEqual([]);
   },
 );
 
@@ -193,10 +193,10 @@ test("a size without a unit is doubted for every setting that is a size, and als
     // The schema refuses this one if it is too small.
     if (path.at(-1) === "connectionBytesMax") continue;
     const [section = "", key = ""] = path;
-    expect((await doubtsIn(JSON.stringify({ [section]: { [key]: 7 } }))).said).toEqual([
+    expect((await warningsIn(JSON.stringify({ [section]: { [key]: 7 } }))).said).toEqual([
       expect.stringContaining(path.join(".")),
     ]);
   }
-  const { said } = await doubtsIn("{}", { migrationBandwidthMaxBytesPerSecond: "50" });
+  const { said } = await warningsIn("{}", { migrationBandwidthMaxBytesPerSecond: "50" });
   expect(said).toEqual([expect.stringContaining("50 bytes")]);
 });

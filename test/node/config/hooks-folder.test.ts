@@ -2,7 +2,7 @@ import { chmod, mkdir, mkdtemp, rm, writeFile } from "node:fs/promises";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { afterEach, beforeEach, expect, test } from "vitest";
-import { doubtsOfHooks, strayFiles } from "../../../node/config/hooks-folder.ts";
+import { strayFiles, warningsOfHooks } from "../../../node/config/hooks-folder.ts";
 
 let folder: string;
 beforeEach(async () => {
@@ -14,9 +14,11 @@ async function put(...names: string[]): Promise<void> {
   for (const name of names) await writeFile(join(folder, name), "#!/bin/sh\n", { mode: 0o755 });
 }
 
-async function doubts(): Promise<string[]> {
-  const found = await doubtsOfHooks({ dataDir: "/data", hooks: { folder, timeoutMs: 1 } });
-  return found.map((doubt) => `${doubt.found}; ${doubt.costs}: ${doubt.remedy}`.replaceAll(`${folder}/`, ""));
+async function warnings(): Promise<string[]> {
+  const found = await warningsOfHooks({ dataDir: "/data", hooks: { folder, timeoutMs: 1 } });
+  return found.map((warning) =>
+    `${warning.found}; ${warning.costs}: ${warning.remedy}`.replaceAll(`${folder}/`, ""),
+  );
 }
 
 test.each([
@@ -42,24 +44,24 @@ test.each([
 
 test("status names a file that was meant to be a hook, unless there is that hook, too", async () => {
   await put("premigrate", "lib.sh");
-  expect(await doubts()).toEqual([
+  expect(await warnings()).toEqual([
     "premigrate does not have the name of a hook; it never runs: `mv premigrate pre-migrate`",
   ]);
   await put("pre-migrate");
-  expect(await doubts()).toEqual([]);
+  expect(await warnings()).toEqual([]);
 });
 
 test("status names a hook that cannot run, and a folder of hooks that the configuration names and that is missing", async () => {
   await put("post-resume");
   await chmod(join(folder, "post-resume"), 0o644);
   await mkdir(join(folder, "pre-migrate"));
-  expect(await doubts()).toEqual([
+  expect(await warnings()).toEqual([
     expect.stringMatching(/^the hook pre-migrate is a folder; it prevents every migration/),
     expect.stringMatching(/^the hook post-resume cannot be executed; it fails each time/),
   ]);
   const missing = join(folder, "none");
-  expect(await doubtsOfHooks({ dataDir: missing, hooks: { timeoutMs: 1 } })).toEqual([]);
-  expect(await doubtsOfHooks({ dataDir: "/data", hooks: { folder: missing, timeoutMs: 1 } })).toEqual([
+  expect(await warningsOfHooks({ dataDir: missing, hooks: { timeoutMs: 1 } })).toEqual([]);
+  expect(await warningsOfHooks({ dataDir: "/data", hooks: { folder: missing, timeoutMs: 1 } })).toEqual([
     expect.objectContaining({ found: `hooks.folder names ${missing}, which does not exist` }),
   ]);
 });

@@ -8,7 +8,7 @@ import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { afterEach, beforeEach, describe, expect, test } from "vitest";
 import { parseConfig } from "../../../node/config/config.ts";
-import { doubtsOfPrograms, refuseOpenKernels } from "../../../node/config/open-programs.ts";
+import { refuseOpenKernels, warningsOfPrograms } from "../../../node/config/open-programs.ts";
 import { checkPrivate, weaknessOf } from "../../../node/config/private-folder.ts";
 import { runSojourn } from "../cli/run-sojourn.ts";
 
@@ -142,14 +142,16 @@ test("a folder of kernels that every user can change is reported, and new domain
   const create = (hypervisor: string, settings: object) =>
     refuseOpenKernels(config, { hypervisor, config: JSON.stringify(settings) });
   await create("qemu", { kernel: "vmlinuz" });
-  expect(await doubtsOfPrograms(config)).toEqual([]);
+  expect(await warningsOfPrograms(config)).toEqual([]);
   for (const [path, mode] of [
     [kernel, 0o666],
     [kernels, 0o777],
   ] as const) {
     await chmod(path, mode);
     const remedy = `\`chmod go-w ${path}\``;
-    expect(await doubtsOfPrograms(config)).toMatchObject([{ found: expect.stringContaining(path), remedy }]);
+    expect(await warningsOfPrograms(config)).toMatchObject([
+      { found: expect.stringContaining(path), remedy },
+    ]);
     await expect(create("qemu", { kernel: "vmlinuz" })).rejects.toMatchObject({
       code: "KERNELS_UNGUARDED",
       remedy,

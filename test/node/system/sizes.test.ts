@@ -1,5 +1,5 @@
 import { expect, test } from "vitest";
-import { doubtUnit, explainSize, formatSize, parseSize } from "../../../node/system/sizes.ts";
+import { explainSize, formatSize, parseSize, unitWarning } from "../../../node/system/sizes.ts";
 import * as fc from "../../properties.ts";
 
 test.each([
@@ -54,9 +54,9 @@ test.each([
 
 test("a small size without a unit is questioned, and no other one", () => {
   const options = { leastBytes: 1 << 20, unit: "MiB" };
-  expect(doubtUnit("512", options)).toBe('"512" without a unit is 512 bytes: did you mean 512MiB?');
+  expect(unitWarning("512", options)).toBe('"512" without a unit is 512 bytes: did you mean 512MiB?');
   for (const text of ["0", "1048576", "512B", "512k", "much"])
-    expect(doubtUnit(text, options), text).toBeUndefined();
+    expect(unitWarning(text, options), text).toBeUndefined();
 });
 
 test("a size is shown with the largest suitable unit", () => {

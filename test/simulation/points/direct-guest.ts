@@ -18,7 +18,7 @@ import { overridden } from "../../../node/system/overridden.ts";
 import { BlockBitmap } from "../../../protocol/block-bitmap.ts";
 import { type BlockRun, blockCountOf } from "../../../protocol/units.ts";
 import { type BlockStore, blocksTouched } from "../../../storage/blocks/block-store.ts";
-import { Turns } from "../../../storage/turns.ts";
+import { SerialQueue } from "../../../storage/queues.ts";
 
 export type TrackerKind = "qemu" | "kernel";
 type Mark = BlockRun & { vbd: number };
@@ -32,7 +32,7 @@ export class DirectGuest implements VbdHolder {
   /** How often the disks were switched to the daemon. */
   windows = 0;
   /** Requests to the daemon take turns with the switch away from it. */
-  readonly requests = new Turns();
+  readonly requests = new SerialQueue();
   /** Called after the marks were read, and before a switch to the daemon. May write. */
   meanwhile: () => Promise<void> | void = () => undefined;
   readonly #trackers = new Map<string, Mark[]>();

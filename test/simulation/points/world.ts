@@ -253,7 +253,7 @@ export class World {
     this.lines.push(`${host.name}'s links are cut`);
     this.counts.cutLinks += 1;
     // Lets what was sent arrive.
-    for (let turns = this.#random.pick([0, 30]); turns > 0; turns--) await new Promise(setImmediate);
+    for (let queue = this.#random.pick([0, 30]); queue > 0; queue--) await new Promise(setImmediate);
     host.cutLinks();
   }
 
@@ -299,7 +299,7 @@ export class World {
     if (guest !== "running" || attachment === undefined || machine.isDead) return;
     const write = (): Promise<void> => this.#writeTo(host, attachment);
     // A point for another host must not be taken between the write and its entry in `#truth`.
-    await runningDisks(attachment).turns.run(() => host.direct?.requests.run(write) ?? write());
+    await runningDisks(attachment).queue.run(() => host.direct?.requests.run(write) ?? write());
   }
 
   async #writeTo(host: Host, attachment: Attachment): Promise<void> {

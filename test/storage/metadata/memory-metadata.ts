@@ -10,7 +10,7 @@ import type {
 import { StoredMetadata } from "../../../storage/metadata/metadata.ts";
 import { MetadataError } from "../../../storage/metadata/metadata-errors.ts";
 import { WrittenKeys } from "../../../storage/metadata/written-keys.ts";
-import { Turns } from "../../../storage/turns.ts";
+import { SerialQueue } from "../../../storage/queues.ts";
 
 type Contents = ReadonlyMap<string, Uint8Array>;
 
@@ -24,7 +24,7 @@ export class MemoryStore implements KeyValueStore {
   #closed = false;
   writes = 0;
   readonly written = new WrittenKeys();
-  readonly #turns = new Turns();
+  readonly #queue = new SerialQueue();
 
   constructor(contents: Contents = new Map()) {
     this.#entries = new Map(contents);
@@ -69,11 +69,11 @@ export class MemoryStore implements KeyValueStore {
   }
 
   exclusive<T>(work: () => Promise<T>): Promise<T> {
-    return this.#turns.run(work);
+    return this.#queue.run(work);
   }
 
   async close(): Promise<void> {
-    await this.#turns.idle();
+    await this.#queue.idle();
     // Closing in an orderly way writes everything to disk, as LevelDB does.
     if (!this.#closed) this.#durable = this.#entries;
     this.#closed = true;

@@ -22,7 +22,7 @@ const say = (line: string) => writeSync(1, `${line}\n`);
 
 async function puts(): Promise<never> {
   for (let n = 1; ; n++) {
-    await Promise.all([0, 1, 2].map((lane) => metadata.journal.put(sourceEntry(`${lane}-${n}`))));
+    await Promise.all([0, 1, 2].map((writer) => metadata.journal.put(sourceEntry(`${writer}-${n}`))));
     say(`${n}`);
   }
 }

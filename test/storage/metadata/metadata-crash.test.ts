@@ -48,7 +48,7 @@ test("every acknowledged record is still stored after a kill -9", async () => {
     const metadata = await LevelMetadata.open({ folder });
     const kept = new Set((await metadata.journal.list()).map(({ record }) => record.migration));
     for (let n = 1; n <= last; n++) {
-      for (const lane of [0, 1, 2]) expect(kept).toContain(`${lane}-${n}`);
+      for (const chain of [0, 1, 2]) expect(kept).toContain(`${chain}-${n}`);
     }
     expect(kept.size).toBeLessThanOrEqual((last + 1) * 3);
     expect(await metadata.verify()).toEqual([]);

@@ -30,7 +30,7 @@ async function waysOf(host: string): Promise<Record<string, string | undefined>>
   return Object.fromEntries(rows.map(({ hostName, way }) => [hostName, way?.kind]));
 }
 
-async function wantsOf(host: string, code: string): Promise<string[]> {
+async function statusProblemsOf(host: string, code: string): Promise<string[]> {
   const { wants } = await cluster.host(host).call("status", {});
   return wants.filter((want) => want.code === code).map(({ says }) => says);
 }
@@ -88,7 +88,7 @@ describe.skipIf(!maySites() || miniupnpdPath() === undefined)("sites behind NAT"
     expect(dataMeetings(cluster.host("b1"), cluster.host("a1"))).toContainEqual(
       expect.objectContaining({ way: "punched" }),
     );
-    expect(await wantsOf("hub", "NO_WAY")).toEqual([]);
+    expect(await statusProblemsOf("hub", "NO_WAY")).toEqual([]);
   });
 
   test("`protect --failover` and every host's `status` name a relay whose loss would suspend a guest", async () => {
@@ -97,7 +97,9 @@ describe.skipIf(!maySites() || miniupnpdPath() === undefined)("sites behind NAT"
     expect(await printed("c1", "protect", "db", "--on", "b1", "--failover", "--witness", "hub")).toContain(
       risk,
     );
-    await expect.poll(() => wantsOf("hub", "RESTART_NEEDS_RELAY")).toEqual([expect.stringContaining(risk)]);
+    await expect
+      .poll(() => statusProblemsOf("hub", "RESTART_NEEDS_RELAY"))
+      .toEqual([expect.stringContaining(risk)]);
   });
 
   test("a host with --open-ports can be dialled, invites by itself, and is a second relay", async () => {
@@ -106,7 +108,7 @@ describe.skipIf(!maySites() || miniupnpdPath() === undefined)("sites behind NAT"
     expect(openedPorts(cluster.sites, "d")).toEqual(["4701 192.168.1.41:4701", "4702 192.168.1.41:4702"]);
     const { addresses } = parseToken((await d1.call("invite", {})).token);
     expect(addresses).toContain(`/ip4/${cluster.sites.outerAddressOf("d")}/tcp/4701`);
-    await expect.poll(() => wantsOf("c1", "RESTART_NEEDS_RELAY")).toEqual([]);
+    await expect.poll(() => statusProblemsOf("c1", "RESTART_NEEDS_RELAY")).toEqual([]);
     await cluster.host("c1").call("unguard", { domain: "db" });
   });
 

@@ -3,19 +3,19 @@
 import { closeSync, openSync } from "node:fs";
 import { resolve } from "node:path";
 import { systemCalls } from "../../../node/system/libc.ts";
-import { Turns } from "../../../storage/turns.ts";
+import { SerialQueue } from "../../../storage/queues.ts";
 
 const CLONE_NEWNET = 0x4000_0000;
 
 const calls = systemCalls((libc) => ({ setns: libc.func("int setns(int fd, int kind)") }));
-const turns = new Turns();
+const queue = new SerialQueue();
 
 /**
  * Runs `work` with the main thread in the namespace, given by name or path. Nothing else may open a socket or start a
  * process until it has ended, and it must not call `inside` itself.
  */
 export function inside<T>(namespace: string, work: () => Promise<T>): Promise<T> {
-  return turns.run(async () => {
+  return queue.run(async () => {
     const home = openSync("/proc/thread-self/ns/net", "r");
     const target = openSync(resolve("/run/netns", namespace), "r");
     try {

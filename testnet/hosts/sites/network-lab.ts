@@ -10,7 +10,7 @@
 import { execFile } from "node:child_process";
 import { join } from "node:path";
 import { promisify } from "node:util";
-import type { Want } from "../../../node/contract/api.ts";
+import type { StatusProblem } from "../../../node/contract/api.ts";
 import { ECHO_GUEST, echoGuestConfig, writeEchoGuest } from "../../harness/links/echo-guest.ts";
 import { until } from "../../harness/waiting.ts";
 import { guestParts } from "../qemu/qemu-cluster.ts";
@@ -91,7 +91,7 @@ export class NetworkLab {
   }
 
   /** Returns the urgent problems in the host's `status` that name the VM. */
-  async alarms(host: string, vm: Vm): Promise<Want[]> {
+  async alarms(host: string, vm: Vm): Promise<StatusProblem[]> {
     const { wants } = await this.cluster.host(host).call("status", {});
     return wants.filter(
       ({ isUrgent, domain, domains }) => isUrgent && (domain === vm || domains?.includes(vm)),

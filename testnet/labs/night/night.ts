@@ -10,7 +10,7 @@ import type { HopReport } from "../../../node/contract/api.ts";
 import { formatDuration } from "../../../node/system/durations.ts";
 import { formatSize } from "../../../node/system/sizes.ts";
 import { BLOCK_SIZE_BYTES } from "../../../protocol/units.ts";
-import { Lanes } from "../../../storage/turns.ts";
+import { Semaphore } from "../../../storage/queues.ts";
 import { until } from "../../harness/waiting.ts";
 import { bytesMax } from "../tour/checks.ts";
 import { FAULTS, setStage } from "./faults.ts";
@@ -146,8 +146,8 @@ async function populate(lab: Lab, sizes: Sizes): Promise<Vm[]> {
     if (index % 5 === 2)
       await home.host.call("label", { domain: name, requires: { site: siteOf(home.name) } });
   };
-  const lanes = new Lanes(machines.length);
-  await Promise.all(Array.from({ length: sizes.vms }, (_, index) => lanes.run(() => add(index))));
+  const slots = new Semaphore(machines.length);
+  await Promise.all(Array.from({ length: sizes.vms }, (_, index) => slots.run(() => add(index))));
   lab.say(`${vms.length} VMs run on ${machines.length} hosts`);
   return vms;
 }

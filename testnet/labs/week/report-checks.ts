@@ -6,7 +6,7 @@ import type {
   DomainRow,
   Protection,
   Status,
-  Want,
+  StatusProblem,
 } from "../../../node/contract/api.ts";
 import { eventually, Fault } from "./fault.ts";
 import { HOSTS, NEIGHBOUR, ROOT_DISK } from "./model.ts";
@@ -52,7 +52,7 @@ export async function checkReports(operator: Operator): Promise<Reports> {
 }
 
 /** Returns the problems of `status` that are about damage. */
-export async function damageWants({ site }: Operator, host: string): Promise<Want[]> {
+export async function damageWants({ site }: Operator, host: string): Promise<StatusProblem[]> {
   return (await site.call(host, "status", {})).wants.filter(({ code }) => DAMAGE_CODES.includes(code));
 }
 

@@ -14,7 +14,7 @@ import { join } from "node:path";
 import { BlockBitmap } from "../../../../protocol/block-bitmap.ts";
 import { BLOCK_SIZE_BYTES, blockCountOf } from "../../../../protocol/units.ts";
 import { NbdClient } from "../../../../storage/nbd/client.ts";
-import { allDone } from "../../../../storage/turns.ts";
+import { allDone } from "../../../../storage/queues.ts";
 import { QmpError } from "../../../hypervisors/qmp/errors.ts";
 import type { QmpClient } from "../../../hypervisors/qmp/qmp-client.ts";
 import { isMapNode, mapNode } from "../../../hypervisors/qmp/vbd-nodes.ts";

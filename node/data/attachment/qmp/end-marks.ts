@@ -8,7 +8,7 @@
 
 import { BLOCK_SIZE_BYTES, blockCountOf } from "../../../../protocol/units.ts";
 import { NbdClient } from "../../../../storage/nbd/client.ts";
-import { allDone } from "../../../../storage/turns.ts";
+import { allDone } from "../../../../storage/queues.ts";
 import type { BlockNodeInfo, TransactionAction } from "../../../hypervisors/qmp/commands.ts";
 import type { QmpClient } from "../../../hypervisors/qmp/qmp-client.ts";
 import { mapNode } from "../../../hypervisors/qmp/vbd-nodes.ts";

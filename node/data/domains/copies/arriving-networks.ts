@@ -47,8 +47,8 @@ export async function refuseNetworks(
   refused = refused.filter((network) => !used.has(network));
   const before = new Set(known.filter(({ id }) => id === domain.id).flatMap(networksOfKnown));
   if (refused.some((network) => before.has(network))) {
-    const doubt = await control.doubtOfArrival(domain.id, { owner: source, generation });
-    if (doubt === undefined) refused = refused.filter((network) => !before.has(network));
+    const unprovedReason = await control.doubtOfArrival(domain.id, { owner: source, generation });
+    if (unprovedReason === undefined) refused = refused.filter((network) => !before.has(network));
   }
   if (refused.length === 0) return;
   const facts = { domain: domain.name, host: hostName, networks: refused };

@@ -16,7 +16,7 @@ import { isPresent } from "../../../../storage/files/missing.ts";
 import { occupiedBytes, sizeOfPath } from "../../../../storage/files/path-size.ts";
 import type { Metadata } from "../../../../storage/metadata/metadata.ts";
 import type { DomainRecord, ReplicaRecord, VbdRecord } from "../../../../storage/metadata/records.ts";
-import { allDone } from "../../../../storage/turns.ts";
+import { allDone } from "../../../../storage/queues.ts";
 import type { HostPaths } from "../../../config/host-paths.ts";
 import { NodeError } from "../../../errors/errors.ts";
 import type { Hypervisor } from "../../../hypervisors/hypervisor.ts";
@@ -39,10 +39,10 @@ export type CopiesDeps = ArrivingNetworksDeps &
   };
 
 /**
- * Which copy of each disk this host has. `need`: the space and memory that the VM takes here. `doubt`: why the source
+ * Which copy of each disk this host has. `need`: the space and memory that the VM takes here. `unprovedReason`: why the source
  * has not proved that it owns the VM. The VM then gets new files, and the copies that are here stay as they are.
  */
-export type ExaminedCopies = { copies: CopyAtDestination[]; need: Need; doubt?: string };
+export type ExaminedCopies = { copies: CopyAtDestination[]; need: Need; unprovedReason?: string };
 
 type Arrival = {
   domain: DomainDescription;
@@ -129,13 +129,13 @@ async function examineFiles(
   // copy was never complete, and any source may overwrite it without a proof.
   const isWhole = ({ record }: Place): boolean =>
     known !== undefined || record === undefined || replica === undefined || replica.generation > 0;
-  const doubt = present.some(isWhole)
+  const unprovedReason = present.some(isWhole)
     ? await control.doubtOfArrival(domain.id, { owner: source, generation })
     : undefined;
-  if (doubt !== undefined) {
-    refuseFixedPlaces(present, { domain, host: hostName, doubt });
+  if (unprovedReason !== undefined) {
+    refuseFixedPlaces(present, { domain, host: hostName, unprovedReason });
     const need = { diskBytes: Math.min(bytesNeeded, fileBytesMax), memoryBytes, folder, ...inStore };
-    return { copies: places.map(() => ({ kind: "none" })), need, doubt };
+    return { copies: places.map(() => ({ kind: "none" })), need, unprovedReason };
   }
   const copies: CopyAtDestination[] = [];
   const replaced = await disksOfOtherForm({ metadata, paths, hypervisor, domains }, domain);
@@ -188,9 +188,13 @@ async function refuseNamesake(
  */
 function refuseFixedPlaces(
   present: readonly Place[],
-  { domain, host, doubt }: { domain: Pick<DomainDescription, "id" | "name">; host: string; doubt: string },
+  {
+    domain,
+    host,
+    unprovedReason,
+  }: { domain: Pick<DomainDescription, "id" | "name">; host: string; unprovedReason: string },
 ): void {
-  const proof = `the source has not proved that it owns the VM (${doubt})`;
+  const proof = `the source has not proved that it owns the VM (${unprovedReason})`;
   const refuse = (reason: string, remedy: string): never => {
     throw new NodeError("OWNERSHIP_UNPROVED", { domain: domain.name, host, reason, remedy });
   };

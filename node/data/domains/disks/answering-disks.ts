@@ -5,7 +5,7 @@
 
 import { hasHome } from "../../../../storage/files/disk-threads.ts";
 import { hangingAmong, type ProbeOptions } from "../../../../storage/files/hanging-disks.ts";
-import { untilAborted } from "../../../../storage/turns.ts";
+import { untilAborted } from "../../../../storage/queues.ts";
 import { NodeError } from "../../../errors/errors.ts";
 import type { DataDeps } from "../../deps.ts";
 

@@ -48,7 +48,7 @@ export class ClosedWrites {
   /** Returns what is kept of the VM, unless its disks have changed. */
   async unchanged(stay: Stay, vbds: readonly VbdRecord[]): Promise<Closed | undefined> {
     const closed = this.#closed.get(stay.id);
-    return closed && (await doubtOf(closed, stay, vbds)) === undefined ? closed : undefined;
+    return closed && (await untrustedReasonOf(closed, stay, vbds)) === undefined ? closed : undefined;
   }
 
   /**
@@ -65,8 +65,12 @@ export class ClosedWrites {
     if (closed === undefined) return new WritesSince();
     const stored = vbds.map(({ identity }) => identity);
     const isJudged = isManaged && stored.every(Boolean) && isDeepStrictEqual(closed.identities, stored);
-    const doubt = await doubtOf(isJudged ? { ...closed, identities: undefined } : closed, stay, vbds);
-    return doubt === undefined ? closed.since : new WritesSince(doubt);
+    const untrustedReason = await untrustedReasonOf(
+      isJudged ? { ...closed, identities: undefined } : closed,
+      stay,
+      vbds,
+    );
+    return untrustedReason === undefined ? closed.since : new WritesSince(untrustedReason);
   }
 
   /**
@@ -75,17 +79,18 @@ export class ClosedWrites {
    */
   async atRest(stay: Stay, vbds: readonly VbdRecord[]): Promise<WritesSince> {
     const closed = this.#closed.get(stay.id);
-    const doubt = closed?.identities === undefined ? NOT_FOLLOWED : await doubtOf(closed, stay, vbds);
-    if (doubt === undefined) return closed!.since;
+    const untrustedReason =
+      closed?.identities === undefined ? NOT_FOLLOWED : await untrustedReasonOf(closed, stay, vbds);
+    if (untrustedReason === undefined) return closed!.since;
     const identities = (await Promise.all(vbds.map(identifiedDurably))).map(({ identity }) => identity);
-    const since = new WritesSince(doubt);
+    const since = new WritesSince(untrustedReason);
     this.keep(stay.id, { since, disks: disksOf(stay, vbds), identities });
     return since;
   }
 }
 
 /** Why the disks may have changed since they were closed; undefined if they have not. */
-async function doubtOf(
+async function untrustedReasonOf(
   { disks, identities }: Closed,
   stay: Stay,
   vbds: readonly VbdRecord[],

@@ -5,7 +5,7 @@
 
 import { stat } from "node:fs/promises";
 import type { VbdRecord } from "../../../../storage/metadata/records.ts";
-import { untilAborted } from "../../../../storage/turns.ts";
+import { untilAborted } from "../../../../storage/queues.ts";
 
 type File = Pick<VbdRecord, "path">;
 

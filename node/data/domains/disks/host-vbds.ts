@@ -138,9 +138,11 @@ export class HostVbds {
     if (open !== undefined) return open;
     if (incoming === undefined) await this.refuseIncomplete(record);
     const hypervisor = hypervisorOf(this.#deps, record.hypervisor);
-    const doubts = incoming === undefined ? await this.#doubtsOf(record) : undefined;
-    const options = { ...(doubts && { doubts }), ...(incoming && { incoming }) };
-    const known = await this.#recognised(record, { hasGuest: doubts === undefined || doubts.length === 0 });
+    const untrustedReasons = incoming === undefined ? await this.#untrustedReasonsOf(record) : undefined;
+    const options = { ...(untrustedReasons && { untrustedReasons }), ...(incoming && { incoming }) };
+    const known = await this.#recognised(record, {
+      hasGuest: untrustedReasons === undefined || untrustedReasons.length === 0,
+    });
     const attachment = await this.#notingRefusal(record, this.#export(record, options));
     this.#attachments.set(record.id, attachment);
     void this.gate.use(known.map((vbd) => ({ ...vbd, link: this.usedPathOf(vbd) })));
@@ -148,7 +150,8 @@ export class HostVbds {
     this.#crashes.forget(record.id);
     this.#logExported(record);
     // The attachment relies on QEMU for the writes that it has missed. So check that QEMU has not ended meanwhile.
-    const isLeftToGuest = hypervisor.manager !== undefined && doubts?.length === 0 && record.vbds.length > 0;
+    const isLeftToGuest =
+      hypervisor.manager !== undefined && untrustedReasons?.length === 0 && record.vbds.length > 0;
     if (!isLeftToGuest || !hasEnded(await hypervisor.status(record.id))) return attachment;
     await this.abandon(record, "its guest ended before its writes were tracked");
     return this.open(record);
@@ -224,12 +227,12 @@ export class HostVbds {
   /**
    * Per disk: why another process may have changed it since it was closed. Empty if the guest still has the disks open.
    */
-  async #doubtsOf(record: DomainRecord): Promise<readonly (string | undefined)[]> {
+  async #untrustedReasonsOf(record: DomainRecord): Promise<readonly (string | undefined)[]> {
     const abandoned = this.#abandoned.get(record.id);
     if (abandoned !== undefined) return record.vbds.map(() => abandoned);
     const hypervisor = hypervisorOf(this.#deps, record.hypervisor);
     const isManaged = hypervisor.manager !== undefined;
-    const doubts = await Promise.all(
+    const untrustedReasons = await Promise.all(
       withFormats(record, await this.vbdsOf(record)).map(async (vbd) => {
         if (isMissing(vbd.path)) return "it was deleted";
         // libvirt's QEMU opens an image before we can move it to our exports, so we miss what it writes then.
@@ -237,7 +240,7 @@ export class HostVbds {
         return (await changeOf(vbd)) ?? (isMissed ? "QEMU writes to this image when it opens it" : undefined);
       }),
     );
-    if (doubts.every((doubt) => doubt === undefined)) return doubts;
+    if (untrustedReasons.every((untrustedReason) => untrustedReason === undefined)) return untrustedReasons;
     const { state } = await hypervisor.status(record.id);
     if (!isOff(state)) {
       await this.#examineStarted(record, hypervisor);
@@ -246,14 +249,14 @@ export class HostVbds {
     await this.examineEnded(record);
     this.#deps.log.warn("a VM's disks may have been changed while they were closed", {
       domain: record.id,
-      doubts,
+      doubts: untrustedReasons,
     });
     // A file that is missing or unreadable counts too: another one will take its place.
     const others = await Promise.all(
       (await this.vbdsOf(record)).map((vbd) => this.#hasOtherData(vbd).catch(() => true)),
     );
     if (others.includes(true)) await this.onForeignWrite(record);
-    return doubts;
+    return untrustedReasons;
   }
 
   /** Reports another program's write before the manager has started the guest. Call this before opening the disks. */
@@ -344,7 +347,7 @@ export class HostVbds {
 
   async #export(
     record: DomainRecord,
-    options: Pick<NbdAttachmentOptions, "incoming" | "held" | "doubts">,
+    options: Pick<NbdAttachmentOptions, "incoming" | "held" | "untrustedReasons">,
     { ways, detached }: { ways?: readonly string[] | undefined; detached?: readonly string[] } = {},
   ): Promise<Attachment> {
     const { exports, metadata } = this.#deps;

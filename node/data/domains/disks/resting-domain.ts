@@ -24,8 +24,10 @@ export async function openResting(domains: HostDomains, record: DomainRecord): P
   return new RestingAttachment(CopyAttachment.open(withFormats(record, vbds)), {
     generation: record.generation,
     writes: written.map((blocks, vbd) => {
-      const doubt = untrusted[vbd];
-      return doubt === undefined ? { written: blocks } : { written: blocks, untrusted: doubt };
+      const untrustedReason = untrusted[vbd];
+      return untrustedReason === undefined
+        ? { written: blocks }
+        : { written: blocks, untrusted: untrustedReason };
     }),
     refuseChanged: async () => {
       const { state } = await domains.hypervisor(record.hypervisor).status(record.id);

@@ -3,7 +3,7 @@
 import { setTimeout as pause } from "node:timers/promises";
 import { messageOf } from "../../../../protocol/errors.ts";
 import type { DomainRecord } from "../../../../storage/metadata/records.ts";
-import { KeyedLock } from "../../../../storage/turns.ts";
+import { KeyedLock } from "../../../../storage/queues.ts";
 import type { Hypervisor } from "../../../hypervisors/hypervisor.ts";
 import type { HeldStarts } from "../../../hypervisors/libvirt/held-starts.ts";
 import type { ControlSide } from "../../../ipc/control-side.ts";

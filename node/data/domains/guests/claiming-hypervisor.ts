@@ -4,7 +4,7 @@
  */
 
 import { messageOf } from "../../../../protocol/errors.ts";
-import { untilAborted } from "../../../../storage/turns.ts";
+import { untilAborted } from "../../../../storage/queues.ts";
 import type { Hypervisor } from "../../../hypervisors/hypervisor.ts";
 import type { LinkSide } from "../../../ipc/link-side.ts";
 import type { Log } from "../../../system/log.ts";

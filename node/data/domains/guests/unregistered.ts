@@ -1,7 +1,7 @@
 /** Finds the VMs that libvirt or Xen has on this host, and that Sojourn does not know. */
 
 import type { Metadata } from "../../../../storage/metadata/metadata.ts";
-import { untilAborted } from "../../../../storage/turns.ts";
+import { untilAborted } from "../../../../storage/queues.ts";
 import type { Inventory } from "../../../contract/schemas/hosts.ts";
 import type { Hypervisor } from "../../../hypervisors/hypervisor.ts";
 

@@ -21,7 +21,7 @@ import { layerIn } from "../../../../storage/blocks/qcow2-backing.ts";
 import { otherFileOf } from "../../../../storage/blocks/qcow2-layout.ts";
 import { errnoOf, storageErrorOf } from "../../../../storage/errors.ts";
 import { occupiedBytes } from "../../../../storage/files/path-size.ts";
-import { KeyedLock } from "../../../../storage/turns.ts";
+import { KeyedLock } from "../../../../storage/queues.ts";
 import { NodeError } from "../../../errors/errors.ts";
 import type { ReceptionRoom } from "../../transfer/reception-room.ts";
 import type { LayerGate, WrongFile } from "../disks/gate/layer-gate.ts";

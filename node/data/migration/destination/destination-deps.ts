@@ -83,7 +83,7 @@ export type DestinationDeps = {
   forget(): Promise<void>;
   prepareMemory(domain: DomainDescription): Promise<IncomingMemory>;
   /** Resolves when it is this VM's turn to load its memory, or the migration has ended. */
-  memoryTurn(): Promise<void>;
+  takeMemoryLock(): Promise<void>;
   /** Ends the half-received guest of this VM, also one that arrived before a restart of the daemon. */
   discardMemory(domain: DomainDescription | undefined): Promise<void>;
   /** Whether the guest that was received has certainly ended. False for a VM that is off. */

@@ -15,9 +15,9 @@ import { dropPageCache } from "../../../../storage/files/page-cache.ts";
 import { PresenceLog } from "../../../../storage/logs/presence-log.ts";
 import { presentPoint } from "../../../../storage/metadata/point-repository.ts";
 import type { DomainRecord, ReplicaRecord, VbdRecord } from "../../../../storage/metadata/records.ts";
+import { SerialQueue } from "../../../../storage/queues.ts";
 import { sumsOf } from "../../../../storage/sums/block-sum.ts";
 import type { SumFile } from "../../../../storage/sums/sum-file.ts";
-import { Turns } from "../../../../storage/turns.ts";
 import { makeDomainFolder } from "../../../config/host-paths.ts";
 import {
   type DomainSpec,
@@ -84,7 +84,7 @@ export class DomainReception {
    * Why the source has not proved that it has the VM; undefined if it has proved it. Without a proof, the copies that
    * are here are kept, and the VM gets new files.
    */
-  doubt: string | undefined;
+  unprovedReason: string | undefined;
   /** Set if this host's replica has a recovery point, which has to outlast a failure of the migration. */
   undo: PrecopyUndo | undefined;
   /** Set when the migration has its driver. */
@@ -115,7 +115,7 @@ export class DomainReception {
   /** Set while the hypervisor that receives this VM may connect to the VM's disk exports. */
   #reserved: DomainSpec | undefined;
   /** `keepMissing` runs one call at a time, so that the record of an earlier attempt never overwrites a later one. */
-  readonly #keeping = new Turns();
+  readonly #keeping = new SerialQueue();
   /**
    * Logs of missing blocks that are open, but not used by a disk export yet. The export takes them over, so it need
    * not read them from disk.
@@ -155,15 +155,16 @@ export class DomainReception {
     this.#choices = choices;
     makeDomainFolder(paths, domain.id);
     await forgetForeignPaths(this.#deps, domain.id);
-    if (this.doubt === undefined) await this.#followRenames();
+    if (this.unprovedReason === undefined) await this.#followRenames();
     const replaced =
-      this.doubt === undefined ? await beginOtherForms({ ...this.#deps, hypervisor }, domain) : [];
+      this.unprovedReason === undefined ? await beginOtherForms({ ...this.#deps, hypervisor }, domain) : [];
     const edit = await CopyEdit.open(this.#deps, domain.id);
     const { sums } = edit;
     this.sums = sums;
     this.#edit = edit;
     await this.undo?.begin(edit);
-    const keeping = this.doubt === undefined ? undefined : await this.#reasonToKeep(this.doubt);
+    const keeping =
+      this.unprovedReason === undefined ? undefined : await this.#reasonToKeep(this.unprovedReason);
     const vbds = await placeFiles(this.#deps, domain, { keeping });
     // Checksums outlast a crash only with undo logs, which name the blocks that have changed.
     const changes = (await this.undo?.open(vbds, { replaced, migration })) ?? { sums: await sums.atRest([]) };

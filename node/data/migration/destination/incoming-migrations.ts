@@ -21,10 +21,10 @@ import { keepExport, keepTerms } from "../../replicas/terms.ts";
 import type { Replication } from "../../replication/replication.ts";
 import type { KeepLacks } from "../../replication/stored-lacks.ts";
 import { codec } from "../../transfer/codec.ts";
+import { MemoryLock } from "../memory-lock.ts";
 import { PhaseNews } from "../phase-news.ts";
 import { Records } from "../records.ts";
 import { Session } from "../session.ts";
-import { Turn } from "../turn.ts";
 import { type DestinationFacts, destinationCommit, knownBefore } from "./destination-commits.ts";
 import type { DestinationDeps, Examination, PreparedState } from "./destination-deps.ts";
 import { DestinationDriver } from "./destination-driver.ts";
@@ -84,7 +84,7 @@ export class IncomingMigrations {
   #unknownSessions = 0;
   readonly #door: ReceptionDoor;
   /** A lock: this host receives the memory of one VM at a time. The VM holds it until it runs here. */
-  readonly #memoryTurn = new Turn<object>();
+  readonly #memoryLock = new MemoryLock<object>();
   readonly #afterLoading: (() => void)[] = [];
 
   constructor(deps: IncomingDeps) {
@@ -308,7 +308,7 @@ export class IncomingMigrations {
       const facts = { self: deps.self, nowMs: deps.clock.wallMs(), before, prepared };
       const { replicas, ...commit } = destinationCommit(domain.id, record, facts);
       // Keep the replica's label if the replica stays: its files are kept aside, or undo logs lead back to its point.
-      const isKept = reception.doubt !== undefined || reception.undo?.keepsPoint === true;
+      const isKept = reception.unprovedReason !== undefined || reception.undo?.keepsPoint === true;
       if (record.phase === "receiving" && isKept) return commit;
       return { ...commit, ...(replicas && { replicas }) };
     });
@@ -360,8 +360,8 @@ export class IncomingMigrations {
           await Promise.all([keepLacks?.([]), deps.metadata.journal.remove(migration)]);
         },
         prepareMemory: () => reception.prepareMemory(),
-        memoryTurn: async () => {
-          await this.#memoryTurn.take(driver);
+        takeMemoryLock: async () => {
+          await this.#memoryLock.take(driver);
           await deps.room.beginMemory(migration, deps.domains.hypervisor(domain.hypervisor));
           // If the migration ended while it waited for the memory lock, `#look` passes the lock to the next migration.
           this.#look(driver);
@@ -401,7 +401,7 @@ export class IncomingMigrations {
     const isMemoryHere = state.phase === "post-copy" || isOver(state);
     // A migration also gives up the memory lock while its source is disconnected: that may last long.
     if (isMemoryHere || !isWorkedOn(state) || !this.#drivers.has(driver.migration))
-      this.#memoryTurn.leave(driver);
+      this.#memoryLock.leave(driver);
     this.#door.look();
     // Wakes all callers of `untilNoneIsLoaded`; each checks its condition again.
     for (const resolve of this.#afterLoading.splice(0)) resolve();
@@ -436,18 +436,19 @@ export class IncomingMigrations {
     const point = await points.settle(domain.id, losing);
     const found = await this.#examine(request);
     if ("refused" in found) return found;
-    reception.doubt = found.doubt;
+    reception.unprovedReason = found.unprovedReason;
     this.#deps.room.promise(migration, found.need);
     try {
-      if (found.doubt === undefined) await points.keepIfLost(domain.id, { owner: source, generation });
+      if (found.unprovedReason === undefined)
+        await points.keepIfLost(domain.id, { owner: source, generation });
       const pointsLost = incoming.mayDropPoints
         ? undefined
         : await points.setAside(domain.id, signal, losing);
-      reception.undo = found.doubt === undefined ? await points.precopyUndo(domain) : undefined;
+      reception.undo = found.unprovedReason === undefined ? await points.precopyUndo(domain) : undefined;
       if (reception.undo !== undefined) reception.undo.mayDropPoint = incoming.mayDropPoints === true;
       return {
         copies: found.copies,
-        ...(point && found.doubt === undefined && { point }),
+        ...(point && found.unprovedReason === undefined && { point }),
         ...(pointsLost && { pointsLost }),
       };
     } catch (error) {

@@ -51,7 +51,7 @@ export class MemoryReception {
       // Flush the last blocks of pre-copy while the hypervisor starts.
       await flushCopies();
       const memory = await preparing;
-      await deps.memoryTurn();
+      await deps.takeMemoryLock();
       await this.#kept.told;
       if (this.#preparing !== preparing) return undefined;
       const incoming = new IncomingStream(

@@ -8,7 +8,7 @@ import { ProtocolError, toError } from "../../../../protocol/errors.ts";
 import { DIGEST_SIZE_BYTES } from "../../../../protocol/limits.ts";
 import type { DestinationMessage, SourceMessage } from "../../../../protocol/messages.ts";
 import { BLOCK_SIZE_BYTES, type BlockRun, byteRangeOf } from "../../../../protocol/units.ts";
-import { Turns } from "../../../../storage/turns.ts";
+import { SerialQueue } from "../../../../storage/queues.ts";
 import { blocksIn, runsOf } from "../../transfer/block-runs.ts";
 import { KnownBlocks } from "./known-blocks.ts";
 
@@ -46,7 +46,7 @@ export class OfferReception {
   readonly #open = new Map<number, Open>();
   #foundBytes = 0;
   #known: Promise<{ blocks: KnownBlocks; own: readonly OwnDisk[] }> | undefined;
-  readonly #turns = new Turns();
+  readonly #queue = new SerialQueue();
   /** The number of offers whose blocks are being looked for now. */
   #coming = 0;
   /** The number of the present session (connection with the source). An offer from an earlier session is dropped. */
@@ -67,7 +67,7 @@ export class OfferReception {
       throw wrong("too many block offers are open, or one was sent twice");
     const session = this.#session;
     this.#coming += 1;
-    return this.#turns.run(async () => {
+    return this.#queue.run(async () => {
       const isOver = (): boolean => session !== this.#session;
       // Skip the search if the session is over: after `close`, it would open the disks again.
       const found = isOver() ? [] : await this.#find(offer).catch(toError);

@@ -73,10 +73,10 @@ export class DiskRounds {
     if (writes?.peek() === undefined) return this.switchOver();
     stage.direct = { reader, writes };
     this.#harvestedAtMs = clock.nowMs();
-    const doubts = attachment.untrusted();
+    const untrustedReasons = attachment.untrusted();
     // The tracker has the blocks of a half-done harvest, which are not in the logs yet.
     return addTo(attachment.written(), this.take()).map((written, vbd) => {
-      const untrusted = doubts[vbd];
+      const untrusted = untrustedReasons[vbd];
       return untrusted === undefined ? { written } : { written, untrusted };
     });
   }

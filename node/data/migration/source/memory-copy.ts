@@ -9,7 +9,7 @@ import type { DestinationMessage } from "../../../../protocol/messages.ts";
 import { type PauseRules, pauseRulesOf } from "../../../../protocol/pause-policy.ts";
 import { isBeforeHandover, type SourceState } from "../../../../protocol/source.ts";
 import { unpacked } from "../../../../protocol/travelling-state.ts";
-import { untilAborted } from "../../../../storage/turns.ts";
+import { untilAborted } from "../../../../storage/queues.ts";
 import type { HopReport, Progress } from "../../../contract/api.ts";
 import type { OutgoingMemory } from "../../../hypervisors/hypervisor.ts";
 import type { Connection } from "../../../transport/network.ts";
@@ -170,7 +170,7 @@ export class MemoryCopy {
     deps.attachment.expectFreeze().catch(() => undefined);
     await deps.faults.point("source-memory-copy");
     // VMs take turns to copy memory. A VM that is off has none, so it does not wait.
-    if (!deps.isOff) await deps.memoryTurn();
+    if (!deps.isOff) await deps.takeMemoryLock();
     if (this.#wantedAttempt !== attempt) return undefined;
     const { id, memoryBytes } = context.domain;
     await this.#dropping;

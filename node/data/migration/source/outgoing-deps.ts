@@ -17,10 +17,10 @@ import type { Forecasts } from "../../forecast/forecasts.ts";
 import type { Hooks } from "../../hooks/hooks.ts";
 import type { Freezer } from "../../quiesce/freezer.ts";
 import type { Replication } from "../../replication/replication.ts";
-import type { GuardDeps } from "../../transfer/block-reader.ts";
-import type { ReadGuardDeps } from "../../transfer/read-guard.ts";
+import type { DamageFilterDeps } from "../../transfer/block-reader.ts";
+import type { ReadCheckerDeps } from "../../transfer/read-checker.ts";
 import type { VersionGate } from "../../version-gate.ts";
-import type { Turn } from "../turn.ts";
+import type { MemoryLock } from "../memory-lock.ts";
 import type { SourceOptions } from "./source-deps.ts";
 
 export type OutgoingDeps = DataDeps<
@@ -44,8 +44,8 @@ export type OutgoingDeps = DataDeps<
   link: Omit<SourceOptions, "address" | "limiter"> & { bandwidthMaxBytesPerSecond?: number };
   hooks: Hooks;
   freezer: Pick<Freezer, "isThawedSoon">;
-  guardComparison: NonNullable<GuardDeps["guardComparison"]>;
-  guardReads: NonNullable<ReadGuardDeps["guardReads"]>;
+  filterComparison: NonNullable<DamageFilterDeps["filterComparison"]>;
+  checkReads: NonNullable<ReadCheckerDeps["checkReads"]>;
   replication: Pick<
     Replication,
     "terms" | "changesOfMove" | "since" | "lacking" | "migrationFailed" | "newerCopies"
@@ -66,9 +66,9 @@ export type OutgoingDeps = DataDeps<
 };
 
 /** Locks and signals that all migrations of this host share. */
-export type SharedTurns = {
+export type SharedLocks = {
   /** A lock: one VM's memory is copied at a time. The VM holds it until it runs at its destination. */
-  memory: Turn<object>;
+  memory: MemoryLock<object>;
   dials: EarlyDials;
   /** Resolves when this host is not loading the memory of any guest that is frozen at its source. */
   untilNoneIsLoaded(): Promise<void>;

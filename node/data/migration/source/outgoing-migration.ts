@@ -31,14 +31,14 @@ import { borrowSums } from "../borrowed-sums.ts";
 import { PhaseNews } from "../phase-news.ts";
 import { reasonOf } from "../session.ts";
 import { HandoverRecords } from "./handover-records.ts";
+import { isUndecided, isUnheard, LockHold } from "./lock-hold.ts";
 import type { Names, Outcome } from "./outcome.ts";
-import type { OutgoingDeps, SharedTurns } from "./outgoing-deps.ts";
+import type { OutgoingDeps, SharedLocks } from "./outgoing-deps.ts";
 import type { PreMigrate } from "./pre-migrate.ts";
 import type { Resting } from "./source-deps.ts";
 import { SourceDriver } from "./source-driver.ts";
 import type { SourceFigures } from "./source-figures.ts";
 import type { ReplicationAccess } from "./travelling-replication.ts";
-import { isUndecided, isUnheard, TurnTaking } from "./turn-taking.ts";
 
 const PROGRESS_EVERY_MS = 250;
 /** The destination would not know that it has to thaw them. */
@@ -86,8 +86,8 @@ export class OutgoingMigration {
   readonly #limiter: RateLimiter;
   #hasLeft: boolean;
   #isInHistory = false;
-  readonly #turns: SharedTurns;
-  readonly #turn: TurnTaking;
+  readonly #locks: SharedLocks;
+  readonly #hold: LockHold;
   readonly #foretold: ForetoldMove;
 
   constructor(
@@ -96,16 +96,16 @@ export class OutgoingMigration {
       domain,
       context,
       to,
-      turns,
-    }: { domain: DomainRecord; context: SourceContext; to: string; turns: SharedTurns },
+      locks,
+    }: { domain: DomainRecord; context: SourceContext; to: string; locks: SharedLocks },
     initial: SourceState,
   ) {
     this.#deps = deps;
     this.#domain = domain;
     this.context = context;
     this.#to = to;
-    this.#turns = turns;
-    this.#turn = new TurnTaking(turns, this);
+    this.#locks = locks;
+    this.#hold = new LockHold(locks, this);
     this.#initial = initial;
     // True if what is left of the VM here has become a replica. The phase `finishing` is recorded only after that.
     this.#hasLeft = initial.phase === "finishing";
@@ -162,7 +162,7 @@ export class OutgoingMigration {
 
   /** True while the migration waits for its destination and uses nothing of this host. */
   get isResting(): boolean {
-    return this.#turn.isResting;
+    return this.#hold.isResting;
   }
 
   /** True after the handover, until what is left of the VM here has become a replica. */
@@ -199,7 +199,7 @@ export class OutgoingMigration {
     if (signal.aborted) return;
     // As with a silent destination, `cancel` gets an answer, and other migrations go first.
     this.#patience.see(true);
-    this.#turn.observe(this.state);
+    this.#hold.observe(this.state);
     for (;;) {
       await wait(this.#deps.link.reconnectDelayMs.max, signal);
       if (signal.aborted) return;
@@ -232,7 +232,7 @@ export class OutgoingMigration {
     if (this.#initial.phase !== "negotiating") await this.#foretold.resume();
     const files = this.#initial.phase === "negotiating" ? await domains.vbds.filesOf(this.#domain) : [];
     const hasQcow2 = files.some(({ isQcow2 }) => isQcow2);
-    const way = this.#turns.dials.to(context.destination);
+    const way = this.#locks.dials.to(context.destination);
     const reading = { domain: this.#domain, host: context.destination };
     const driver: SourceDriver = new SourceDriver(
       this.#initial,
@@ -257,7 +257,7 @@ export class OutgoingMigration {
           await domains.store({ domain: { ...record, state: isPaused ? "suspended" : "running" } });
         },
         isOff: this.isOff,
-        guard: this.#deps.guardComparison({
+        filter: this.#deps.filterComparison({
           ...reading,
           written: () => attachment.written(),
           reader: {
@@ -266,7 +266,7 @@ export class OutgoingMigration {
           },
           refuseChanged: attachment instanceof RestingAttachment ? attachment.refuseChanged : undefined,
         }),
-        reads: this.#deps.guardReads({
+        reads: this.#deps.checkReads({
           ...reading,
           // A read may outlast the rounds, and the guest may use its disks directly then.
           written: (vbd) =>
@@ -279,7 +279,7 @@ export class OutgoingMigration {
               ? attachment.refuseChanged()
               : attachment.refuseOutdated?.(),
         }),
-        directReads: this.#deps.guardReads({ ...reading, written: (vbd) => attachment.writtenOf?.(vbd) }),
+        directReads: this.#deps.checkReads({ ...reading, written: (vbd) => attachment.writtenOf?.(vbd) }),
         endReaders: () => domains.jobs.endForMigration(context.domain.id),
         refuseFrozen: async () => {
           if (!(await this.#deps.freezer.isThawedSoon(context.domain.id))) throw new Error(NOT_THAWED);
@@ -289,12 +289,12 @@ export class OutgoingMigration {
         persist: (record) => this.#records.persist(record),
         rehearse: () => this.#records.rehearse(),
         forget: () => this.#deps.metadata.journal.remove(context.migration),
-        memoryTurn: async () => {
+        takeMemoryLock: async () => {
           const askedAtMs = clock.nowMs();
-          await this.#turn.take();
+          await this.#hold.take();
           this.#foretold.meter.memoryBegins(clock.nowMs() - askedAtMs);
           // The migration may have ended while it waited for the memory lock: it then passes the lock on.
-          this.#turn.observe(this.state);
+          this.#hold.observe(this.state);
         },
         memoryPassed: (...pass) => this.#foretold.meter.memoryPassed(...pass),
         beforeFreeze: () => this.#beforeFreeze(),
@@ -350,7 +350,7 @@ export class OutgoingMigration {
     if (this.isOff) return;
     await hooks.run("pre-freeze", this.#facts());
     const isFree = new AbortController();
-    void this.#turns.untilNoneIsLoaded().then(() => isFree.abort());
+    void this.#locks.untilNoneIsLoaded().then(() => isFree.abort());
     await wait(link.freezeTimeoutMs, isFree.signal);
   }
 
@@ -396,7 +396,7 @@ export class OutgoingMigration {
     await this.#driver?.stop();
     await this.#resting?.close();
     this.#patience.see(false);
-    this.#turn.stop();
+    this.#hold.stop();
     this.#leaveOpen("the daemon was stopped");
   }
 
@@ -519,7 +519,7 @@ export class OutgoingMigration {
     }
     this.#foretold.observe(state);
     this.#patience.see(isUnheard(state));
-    this.#turn.observe(state);
+    this.#hold.observe(state);
     if (state.phase === "post-copy") {
       this.#arrive.resolve({ kind: "unfinished", reason: "blocks are still on their way" });
     }

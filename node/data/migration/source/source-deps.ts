@@ -18,10 +18,10 @@ import type { Network } from "../../../transport/network.ts";
 import type { Attachment } from "../../attachment/attachment.ts";
 import type { DataDeps } from "../../deps.ts";
 import type { KeptMemory } from "../../domains/copies/kept-memory.ts";
-import type { ComparisonGuard } from "../../transfer/block-reader.ts";
+import type { DamageFilter } from "../../transfer/block-reader.ts";
 import type { Packer } from "../../transfer/packing/packer.ts";
 import type { RateLimiter } from "../../transfer/rate-limiter.ts";
-import type { ReadGuard } from "../../transfer/read-guard.ts";
+import type { ReadChecker } from "../../transfer/read-checker.ts";
 import type { MachineDriver } from "../machine-driver.ts";
 import type { Offers } from "./offers.ts";
 import type { SourceMeter } from "./source-figures.ts";
@@ -46,11 +46,11 @@ export type SourceDeps = DataDeps<"clock" | "log" | "faults"> & {
   notePause?(isPaused: boolean): Promise<void>;
   /** The VM is off: it has no memory to copy, and no guest waits for the handover. */
   isOff: boolean;
-  guard?: ComparisonGuard | undefined;
+  filter?: DamageFilter | undefined;
   /** Checks the blocks that are read to be sent. The driver closes it. */
-  reads?: ReadGuard | undefined;
+  reads?: ReadChecker | undefined;
   /** The same while the guest uses its own disks. It only withholds blocks, because the latest writes look like damage. */
-  directReads?: ReadGuard | undefined;
+  directReads?: ReadChecker | undefined;
   /** Ends the other jobs that read the disks. */
   endReaders?(): Promise<void>;
   /** Rejects if such a job has left the guest's file systems frozen. */
@@ -73,7 +73,7 @@ export type SourceDeps = DataDeps<"clock" | "log" | "faults"> & {
   rehearse(): Promise<void>;
   forget(): Promise<void>;
   /** Resolves when it is this VM's turn to copy its memory, or the migration has ended. */
-  memoryTurn(): Promise<void>;
+  takeMemoryLock(): Promise<void>;
   /** Called after each pass over the memory, with what the guest changed meanwhile, and its share of CPU time. */
   memoryPassed(remainingBytes: number, cpuShare: number): void;
   /** Called before the VM is frozen. The VM runs on, and is frozen only when the returned promise has resolved. */

@@ -92,7 +92,7 @@ export class SourceDriver {
     // Only our export can slow the guest's writes.
     if (initial.phase === "negotiating" && !context.writeSlowdownMax) this.rounds.prepare();
     this.#damaged = new DamagedBlocks(context.domain.vbds);
-    for (const blocks of deps.guard?.undecided() ?? [])
+    for (const blocks of deps.filter?.undecided() ?? [])
       this.#damaged.reported({ type: "damaged", ...blocks });
     this.protection = new TravellingReplication(context, deps.protection);
     this.meter = new SourceMeter(
@@ -217,7 +217,7 @@ export class SourceDriver {
   async stop(): Promise<void> {
     this.#stopping.abort();
     this.meter.bottleneck.stop();
-    await this.#closeGuards();
+    await this.#closeCheckers();
     await this.#link.stop();
     await this.#machine.stop();
     await this.rounds.close();
@@ -281,8 +281,8 @@ export class SourceDriver {
       case "scan-allocated":
         return machine.later(async () => {
           const store = this.rounds.store(effect.vbd);
-          const guard = this.rounds.isDirect ? this.#deps.directReads : this.#deps.reads;
-          const blocks = await allocatedNonZeroBlocks(guard?.searched(effect.vbd, store) ?? store);
+          const checker = this.rounds.isDirect ? this.#deps.directReads : this.#deps.reads;
+          const blocks = await allocatedNonZeroBlocks(checker?.searched(effect.vbd, store) ?? store);
           return { type: "allocated", attempt: effect.attempt, vbd: effect.vbd, blocks };
         });
       case "compare-digests":
@@ -497,7 +497,7 @@ export class SourceDriver {
       onRead,
       signal: AbortSignal.any([this.#stopping.signal, this.#left.signal]),
     };
-    return compareDigests(this.rounds.store(effect.vbd), request, this.#deps.guard);
+    return compareDigests(this.rounds.store(effect.vbd), request, this.#deps.filter);
   }
 
   async #fence(attempt: number): Promise<void> {
@@ -532,12 +532,12 @@ export class SourceDriver {
     const { session } = this.#link;
     await session?.finish();
     session?.end(new Error("the migration has ended"));
-    await this.#closeGuards();
+    await this.#closeCheckers();
   }
 
-  async #closeGuards(): Promise<void> {
-    const { guard, reads, directReads } = this.#deps;
-    await Promise.all([guard?.close(), reads?.close(), directReads?.close()]);
+  async #closeCheckers(): Promise<void> {
+    const { filter, reads, directReads } = this.#deps;
+    await Promise.all([filter?.close(), reads?.close(), directReads?.close()]);
   }
 
   #workFailed(error: unknown): SourceEvent | undefined {

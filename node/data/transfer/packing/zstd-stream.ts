@@ -9,7 +9,7 @@ import * as zlib from "node:zlib";
 import { badField } from "../../../../protocol/bytes.ts";
 import { toError } from "../../../../protocol/errors.ts";
 import type { SourceMessage } from "../../../../protocol/messages.ts";
-import { Turns } from "../../../../storage/turns.ts";
+import { SerialQueue } from "../../../../storage/queues.ts";
 import { HAS_ZSTD, onThread } from "./zstd.ts";
 
 /**
@@ -37,12 +37,12 @@ export class PackingStream {
   /** How much was compressed since the level was chosen. */
   #levelBytes = 0;
   #isFirstChoice = true;
-  readonly #turns = new Turns();
+  readonly #queue = new SerialQueue();
   #isClosed = false;
 
   /** Compresses the next frame on another thread. */
   pack(bytes: Buffer, { level, isLong = false }: PackingSettings): Promise<PackedNext> {
-    return this.#turns.run(() => onThread(() => this.#pack(bytes, { level, isLong })));
+    return this.#queue.run(() => onThread(() => this.#pack(bytes, { level, isLong })));
   }
 
   close(): void {

@@ -6,7 +6,7 @@ import * as zlib from "node:zlib";
 import { badField } from "../../../../protocol/bytes.ts";
 import type { SourceMessage } from "../../../../protocol/messages.ts";
 import { recycle, takeBuffer } from "../../../../storage/blocks/bulk-buffers.ts";
-import { Lanes } from "../../../../storage/turns.ts";
+import { Semaphore } from "../../../../storage/queues.ts";
 import { onPool, systemCalls } from "../../../system/libc.ts";
 
 /** False on versions of Node.js without zstd: such a host neither sends nor accepts compressed frames. */
@@ -118,7 +118,7 @@ function optionsOf(level: number, sizeBytes: number): zlib.ZstdOptions {
   };
 }
 
-const threads = new Lanes(PACKING_THREADS);
+const threads = new Semaphore(PACKING_THREADS);
 
 export function onThread<T>(work: () => Promise<T>): Promise<T> {
   return threads.run(work);

@@ -11,12 +11,18 @@ import { afterEach, beforeEach, expect, onTestFinished, test, vi } from "vitest"
 import { Notifier } from "../../../../node/api/notify/notifier.ts";
 import { NotifyHook } from "../../../../node/api/notify/notify-hook.ts";
 import { mutedRow } from "../../../../node/api/notify/problems.ts";
-import type { Want } from "../../../../node/contract/api.ts";
+import type { StatusProblem } from "../../../../node/contract/api.ts";
 import { createLog } from "../../../../node/system/log.ts";
 
 const log = createLog({ level: "error", sink: () => undefined });
-const SILENT: Want = { code: "HOST_SILENT", isUrgent: true, host: "beta", says: "beta is silent" };
-const LATE: Want = { code: "COPY_LATE", isUrgent: false, domain: "web", host: "alpha", says: "web is late" };
+const SILENT: StatusProblem = { code: "HOST_SILENT", isUrgent: true, host: "beta", says: "beta is silent" };
+const LATE: StatusProblem = {
+  code: "COPY_LATE",
+  isUrgent: false,
+  domain: "web",
+  host: "alpha",
+  says: "web is late",
+};
 
 let folder: string;
 beforeEach(async () => {
@@ -38,7 +44,7 @@ function told(): string[] {
 
 function host(timeoutMs?: number) {
   const state = {
-    wants: [] as Want[],
+    wants: [] as StatusProblem[],
     unheard: [] as string[],
     muted: [] as string[],
     reads: 0,
@@ -69,7 +75,7 @@ function host(timeoutMs?: number) {
     restart: () => {
       self.notifier = start();
     },
-    async see(wants: Want[], seconds: number) {
+    async see(wants: StatusProblem[], seconds: number) {
       state.wants = wants;
       await self.notifier.look();
       state.nowMs += seconds * 1000;
@@ -120,7 +126,7 @@ test("a VM's entry stays the same when the VM moves, and is told again when it g
 test("a reminder that is muted on another host is not told", async () => {
   await recording();
   const alpha = host();
-  const alone = (...domains: string[]): Want[] => [
+  const alone = (...domains: string[]): StatusProblem[] => [
     { code: "COPY_MISSING", isUrgent: false, domains, says: domains.join() },
   ];
   alpha.muted = ["db"];
@@ -134,7 +140,7 @@ test("a hook that hangs is killed, reported and repeated", async () => {
   await install("#!/bin/sh\nsleep 600\n");
   const alpha = host(200);
   await alpha.see([SILENT], 8);
-  expect(alpha.notifier.doubts()).toMatchObject([{ found: expect.stringContaining("did not end within") }]);
+  expect(alpha.notifier.warnings()).toMatchObject([{ found: expect.stringContaining("did not end within") }]);
   await recording();
   const again = host();
   again.nowMs = alpha.nowMs;
@@ -156,7 +162,7 @@ function printedHook(heading: string): string {
   return /```sh\n(.*?)```/s.exec(page.slice(page.indexOf(`## ${heading}\n`)))![1]!;
 }
 
-function oddEntry(): Want {
+function oddEntry(): StatusProblem {
   const says = `"größe" $(touch ${folder}/run) \`touch ${folder}/run\` %s \\n\nEND\nBcc: x@example.org\n.\n`;
   return { ...SILENT, says, remedy: says };
 }

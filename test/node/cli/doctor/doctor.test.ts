@@ -138,10 +138,10 @@ describe("when `doctor` checks QEMU's sandbox", () => {
   const qemu = { executable: "qemu" };
 
   test("QEMU's sandbox is ok with seccomp; without it the report says what the host lacks", async () => {
-    const guard = { idsOf: () => ({ uid: 1, gid: 1 }), sandbox: "on" };
-    expect(await examineSandbox(qemu, async () => ({ guard }))).toMatchObject({ state: "ok" });
+    const sandbox = { idsOf: () => ({ uid: 1, gid: 1 }), seccomp: "on" };
+    expect(await examineSandbox(qemu, async () => ({ sandbox }))).toMatchObject({ state: "ok" });
     const remedy = "another QEMU";
-    expect(await examineSandbox(qemu, async () => ({ guard, lacks: "seccomp", remedy }))).toMatchObject({
+    expect(await examineSandbox(qemu, async () => ({ sandbox, lacks: "seccomp", remedy }))).toMatchObject({
       state: "limited",
       found: "QEMU runs without seccomp",
       remedy,

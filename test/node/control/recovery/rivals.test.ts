@@ -169,9 +169,9 @@ test("a host that got points of the domain has a copy: it is asked, and its adop
   answers.set(B, {});
   adoptedBy(C, 3);
   const claim = { host: C, generation: 3 };
-  expect(await rivals.doubt("d", claim)).toContain("never had the VM");
+  expect(await rivals.unprovedReason("d", claim)).toContain("never had the VM");
   await metadata.replications.put({ domain: "d", host: C }, SYNC);
-  expect(await rivals.doubt("d", claim)).toBeUndefined();
+  expect(await rivals.unprovedReason("d", claim)).toBeUndefined();
   expect(await rivals.refuse("d")).toEqual([]);
   expect(given).toEqual([C]);
 });
@@ -191,11 +191,11 @@ function adoptedTwice(word = ""): Claim {
 
 test("an adopter that this host does not know is believed if the host that lost the domain to it says so", async () => {
   const claim = adoptedTwice();
-  expect(await rivals.doubt("d", claim)).toContain("never had the VM");
+  expect(await rivals.unprovedReason("d", claim)).toContain("never had the VM");
   answers.delete(B);
-  expect(await rivals.doubt("d", claim)).toContain("never had the VM");
+  expect(await rivals.unprovedReason("d", claim)).toContain("never had the VM");
   answers.set(B, claims(C, 4));
-  expect(await rivals.doubt("d", claim)).toBeUndefined();
+  expect(await rivals.unprovedReason("d", claim)).toBeUndefined();
 });
 
 test("a host that has a mere copy cannot vouch for an adopter", async () => {
@@ -204,21 +204,21 @@ test("a host that has a mere copy cannot vouch for an adopter", async () => {
     certify({ ...facts, before: undefined, written: undefined }, { self: C, sign: hostSigner(keys[2]!) }),
   ]);
   answers.set(B, claims(C, 3));
-  expect(await rivals.doubt("d", { host: C, generation: 3 })).toContain("never had the VM");
+  expect(await rivals.unprovedReason("d", { host: C, generation: 3 })).toContain("never had the VM");
 });
 
 test.each([
   ["this host has voted for it", { voter: 0, signer: 0 }, undefined],
   ["only another host has voted for it", { voter: 2, signer: 2 }, expect.stringContaining("never had")],
   ["it has forged this host's vote", { voter: 0, signer: 2 }, expect.stringContaining("never had")],
-])("an unknown adopter while the former owner is down: %s", async (_, { voter, signer }, doubt) => {
+])("an unknown adopter while the former owner is down: %s", async (_, { voter, signer }, unprovedReason) => {
   const ballot = { term: 2, generation: 4, from: B };
   const signature = signVote({ ...ballot, domain: "d", to: C }, hostSigner(keys[signer]!));
   const claim = adoptedTwice(
     JSON.stringify({ election: { ...ballot, votes: [{ host: [A, B, C][voter], signature }] } }),
   );
   answers.delete(B);
-  expect(await rivals.doubt("d", claim)).toEqual(doubt);
+  expect(await rivals.unprovedReason("d", claim)).toEqual(unprovedReason);
 });
 
 test("after an export any member may have a copy: all are asked, and an adoption is believed", async () => {
@@ -227,7 +227,7 @@ test("after an export any member may have a copy: all are asked, and an adoption
   expect(await rivals.met(C)).toEqual([]);
   await metadata.exports.put({ domain: "d", generation: 2, number: 1 }, SYNC);
   expect(await rivals.met(C)).toEqual(["d"]);
-  expect(await rivals.doubt("d", { host: C, generation: 3 })).toBeUndefined();
+  expect(await rivals.unprovedReason("d", { host: C, generation: 3 })).toBeUndefined();
   await rivals.refuse("d");
   expect(given).toEqual([C]);
   await metadata.domains.remove("d", SYNC);
@@ -237,10 +237,11 @@ test("after an export any member may have a copy: all are asked, and an adoption
 test("after an export, a host with a replica takes points from any member that has adopted the domain", async () => {
   await metadata.domains.put(record(B, 3), SYNC);
   adoptedBy(C, 4);
-  const doubt = () => doubtOfArrival(arrivalDeps, { domain: "d", source: { owner: C, generation: 4 } });
-  expect(await doubt()).toContain("never had the VM");
+  const unprovedReason = () =>
+    doubtOfArrival(arrivalDeps, { domain: "d", source: { owner: C, generation: 4 } });
+  expect(await unprovedReason()).toContain("never had the VM");
   await metadata.exports.put({ domain: "d", generation: 1, number: 1 }, SYNC);
-  expect(await doubt()).toBeUndefined();
+  expect(await unprovedReason()).toBeUndefined();
 });
 
 test("a domain never starts while another host names an owner that does not answer", async () => {

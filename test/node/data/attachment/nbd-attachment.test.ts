@@ -149,7 +149,10 @@ test("every block of a vbd counts as written if another program has changed the 
   const path = mkdtempSync(join(tmpdir(), "sojourn-attachment-"));
   const folder = new AttachmentFolder(path);
   await folder.begin();
-  const attachment = await NbdAttachment.open({ ...folder.options(), doubts: ["it was edited", undefined] });
+  const attachment = await NbdAttachment.open({
+    ...folder.options(),
+    untrustedReasons: ["it was edited", undefined],
+  });
   const written = (): number[] => attachment.written().map(({ population }) => population);
   try {
     const all = blockCountOf(VBD_BYTES);

@@ -40,8 +40,8 @@ export class CheckedHosts extends TwoHosts {
       ...this.alpha.parts,
       clock: { ...systemClock, nowMs: () => systemClock.nowMs() + this.#aheadMs },
       changed: () => {},
-      guardComparison: (comparison) =>
-        (this.checks.get(this.alpha) ?? this.newChecks(this.alpha)).guardComparison(comparison),
+      filterComparison: (comparison) =>
+        (this.checks.get(this.alpha) ?? this.newChecks(this.alpha)).filterComparison(comparison),
       tellDoubts: async (domain, host) => this.checks.get(this.alpha)?.tellDoubts(domain, host),
       pointsOf: (host) => (host === "beta" ? this.points : points).held(ID),
     });

@@ -182,11 +182,14 @@ test.each([true, false])(
 
 test("beside a guest that uses its disks directly, a differing block is withheld, and raises no doubt", async () => {
   const { beta, id, isDoubtedOn } = await start();
-  const { domains, guardReads } = beta.parts;
+  const { domains, checkReads } = beta.parts;
   const attachment = domains.vbds.attachment(id)!;
-  const guard = guardReads({ domain: await domains.mine(id), written: (vbd) => attachment.writtenOf!(vbd) });
+  const checker = checkReads({
+    domain: await domains.mine(id),
+    written: (vbd) => attachment.writtenOf!(vbd),
+  });
   const withheld = new BlockBitmap(attachment.written()[0]!.blockCount);
-  const store = Object.assign(guard.checked(0, attachment.store(0), withheld), { withheld });
+  const store = Object.assign(checker.checked(0, attachment.store(0), withheld), { withheld });
   const request = { ticket: 0, purpose: "precopy", vbd: 0, runs: [{ start: BLOCK - 2, count: 4 }] } as const;
   const { runs, data } = await readBlocks(store, request);
   expect(runs).toEqual([
@@ -198,7 +201,7 @@ test("beside a guest that uses its disks directly, a differing block is withheld
 
   // A backup program may read a part of a block.
   const part = Buffer.alloc(2);
-  await guard.checked(0, attachment.store(0)).read(OFFSET - 1, part);
-  await guard.close();
+  await checker.checked(0, attachment.store(0)).read(OFFSET - 1, part);
+  await checker.close();
   expect([...part]).toEqual([SOUND, SOUND]);
 });

@@ -130,9 +130,9 @@ test("the VM's host reports a doubt itself, but only if the host that has found 
 test("a migration sends a block in conflict only if its other side is kept aside", async () => {
   const undecided = async () => {
     const comparison = { domain: await alpha.domains.mine(ID), host: "beta", written: () => [] };
-    const guard = checksOf(alpha).guardComparison(comparison);
-    await guard.close();
-    return guard.undecided();
+    const filter = checksOf(alpha).filterComparison(comparison);
+    await filter.close();
+    return filter.undecided();
   };
   await hosts.rot(alpha, 3);
   beta.limits.freeBytesMin = 2 ** 52;

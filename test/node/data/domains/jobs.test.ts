@@ -5,7 +5,7 @@ import { setImmediate } from "node:timers/promises";
 import { expect, test } from "vitest";
 import { answerOf, JOBS, type JobKind } from "../../../../node/data/domains/job-table.ts";
 import { Jobs } from "../../../../node/data/domains/jobs.ts";
-import { KeyedLock } from "../../../../storage/turns.ts";
+import { KeyedLock } from "../../../../storage/queues.ts";
 import { MemoryMetadata } from "../../../storage/metadata/memory-metadata.ts";
 
 const WEB = { id: "1", name: "web" };

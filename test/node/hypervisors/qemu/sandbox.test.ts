@@ -1,6 +1,6 @@
 import { expect, test } from "vitest";
 import { parseQemuConfig } from "../../../../node/hypervisors/qemu/config.ts";
-import { guardingOf, needForRoot } from "../../../../node/hypervisors/qemu/sandbox.ts";
+import { needForRoot, sandboxingOf } from "../../../../node/hypervisors/qemu/sandbox.ts";
 import { QEMU_EXECUTABLE } from "./sector-guest.ts";
 
 const executable = QEMU_EXECUTABLE ?? "qemu-system-x86_64";
@@ -25,8 +25,8 @@ test("only QEMU arguments that may name something of the host need a QEMU that r
 test.skipIf(!isRoot || QEMU_EXECUTABLE === undefined)(
   "each domain has its own user id for QEMU, the same on every host, and never root's",
   async () => {
-    const { guard } = await guardingOf({ executable });
-    const ids = ["a", "b", "a"].map((domain) => guard!.idsOf(domain).uid);
+    const { sandbox } = await sandboxingOf({ executable });
+    const ids = ["a", "b", "a"].map((domain) => sandbox!.idsOf(domain).uid);
     expect(ids[0]).toBe(ids[2]);
     expect(ids[0]).not.toBe(ids[1]);
     expect(Math.min(...ids)).toBeGreaterThan(0);
@@ -36,10 +36,10 @@ test.skipIf(!isRoot || QEMU_EXECUTABLE === undefined)(
 test.skipIf(!isRoot)(
   "`qemu.user` sets one user for all domains, and an unknown user is refused",
   async () => {
-    const { guard } = await guardingOf({ executable, user: "1234:5678" });
-    expect(guard!.idsOf("a")).toEqual({ uid: 1234, gid: 5678 });
-    expect((await guardingOf({ executable, user: "root" })).guard).toBeUndefined();
-    await expect(guardingOf({ executable, user: "no-such-user" })).rejects.toMatchObject({
+    const { sandbox } = await sandboxingOf({ executable, user: "1234:5678" });
+    expect(sandbox!.idsOf("a")).toEqual({ uid: 1234, gid: 5678 });
+    expect((await sandboxingOf({ executable, user: "root" })).sandbox).toBeUndefined();
+    await expect(sandboxingOf({ executable, user: "no-such-user" })).rejects.toMatchObject({
       code: "HYPERVISOR_PROCESS_FAILED",
       message: expect.stringContaining("no-such-user"),
     });

@@ -10,7 +10,7 @@
 
 import { existsSync, rmSync, statSync } from "node:fs";
 import { basename, dirname } from "node:path";
-import type { CheckReport, Want } from "../../../../node/contract/api.ts";
+import type { CheckReport, StatusProblem } from "../../../../node/contract/api.ts";
 import type { Action } from "../action.ts";
 import { filesOn, readAllPoints, untilPoint } from "../copies.ts";
 import { Dice } from "../dice.ts";
@@ -227,15 +227,15 @@ async function useOnHost(operator: Operator, step: Step, harm: Damage): Promise<
 }
 
 /** Waits until `status` on every host names each host with a finding. Returns one problem of each such host. */
-async function reportedEverywhere(operator: Operator, { copies }: CheckReport): Promise<Want[]> {
+async function reportedEverywhere(operator: Operator, { copies }: CheckReport): Promise<StatusProblem[]> {
   const { model, site } = operator;
   const struck = new Set(copies.filter(hasFindings).map(({ hostName }) => hostName));
-  const wants: Want[] = [];
+  const wants: StatusProblem[] = [];
   for (const keeper of struck)
     await eventually(async () => {
       // A recovery point or another check may have ended the problem since.
       const isOpen = (await site.call(keeper, "checks", {})).some(hasFindings);
-      let want: Want | undefined;
+      let want: StatusProblem | undefined;
       for (const host of isOpen ? model.up : []) {
         const status = await site.call(host, "status", {});
         want = status.wants.find((each) => DAMAGE_CODES.includes(each.code) && each.host === keeper);
@@ -250,7 +250,10 @@ async function reportedEverywhere(operator: Operator, { copies }: CheckReport): 
   return wants;
 }
 
-async function followRemedy(operator: Operator, { host = "", says, remedy = "" }: Want): Promise<void> {
+async function followRemedy(
+  operator: Operator,
+  { host = "", says, remedy = "" }: StatusProblem,
+): Promise<void> {
   const { model } = operator;
   const { name, owner, schedules } = model.vm;
   operator.note(`${says}\n  ${remedy}`);

@@ -4,7 +4,7 @@ import { dirname } from "node:path";
 import { messageOf } from "../../../../../protocol/errors.ts";
 import { lastNodeOf, nodeOfPath } from "../../../../../storage/files/file-identity.ts";
 import type { Metadata } from "../../../../../storage/metadata/metadata.ts";
-import { untilAborted } from "../../../../../storage/turns.ts";
+import { untilAborted } from "../../../../../storage/queues.ts";
 import type { HostPaths } from "../../../../config/host-paths.ts";
 import { NodeError } from "../../../../errors/errors.ts";
 import type { FileUse } from "../../../../hypervisors/layer-support.ts";

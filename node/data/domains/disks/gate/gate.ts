@@ -21,9 +21,9 @@ import { WritableFile } from "../../../../../storage/files/writable-file.ts";
 import type { OpenUndoLogs } from "../../../../../storage/logs/open-undo-logs.ts";
 import { ownCopy } from "../../../../../storage/metadata/own-copy.ts";
 import type { DomainRecord, VbdRecord } from "../../../../../storage/metadata/records.ts";
+import { KeyedLock } from "../../../../../storage/queues.ts";
 import { SUM_UNKNOWN } from "../../../../../storage/sums/block-sum.ts";
 import { SAMPLES_MAX, type Sample } from "../../../../../storage/sums/samples.ts";
-import { KeyedLock } from "../../../../../storage/turns.ts";
 import { NodeError } from "../../../../errors/errors.ts";
 import { allowWritesAt } from "../../../../hypervisors/read-only-volumes.ts";
 import type { DataDeps } from "../../../deps.ts";
@@ -77,7 +77,7 @@ export class Gate {
   readonly #deps: GateDeps;
   readonly #notes: FileNotes;
   readonly #mounts: FileMounts;
-  readonly #turns = new KeyedLock();
+  readonly #locks = new KeyedLock();
   /** By path: the files outside the data folder that this process or its guests write to, each with its `fileIdOf`. */
   readonly #inUse = new Map<string, { domain: string; id: string }>();
   #renewing: NodeJS.Timeout | undefined;
@@ -355,7 +355,7 @@ export class Gate {
     if (isInDataFolder(this.#deps.paths, { domain, path })) return {};
     // While this host writes to the file, its note is behind.
     if (this.#inUse.has(path) && this.#inUse.get(path)?.id === fileIdOf(way)) return {};
-    const verdict = await this.#turns
+    const verdict = await this.#locks
       .run(path, async (): Promise<Verdict> => (isPresent(way) ? this.#compare(disk, way, source) : {}))
       .catch((cause: unknown) => {
         const reason = `it cannot be examined (${messageOf(cause)}), so Sojourn leaves it alone`;
@@ -473,7 +473,7 @@ export class Gate {
 
   /** Takes a new note of a file in use, unless another file has taken its place. */
   #renew(path: string): Promise<void> {
-    return this.#turns.run(path, async () => {
+    return this.#locks.run(path, async () => {
       const used = this.#inUse.get(path);
       if (used === undefined || used.id !== fileIdOf(path)) return;
       const { domain } = used;

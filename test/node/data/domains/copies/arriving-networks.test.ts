@@ -24,10 +24,10 @@ function xen(...vifs: object[]): { hypervisor: string; config: string } {
 describe("when a domain arrives from another host", () => {
   let metadata: MemoryMetadata;
   /** The reason why the source has not proved that it has the domain; undefined if it has. */
-  let doubt: string | undefined;
+  let unprovedReason: string | undefined;
   beforeEach(() => {
     metadata = new MemoryMetadata();
-    doubt = undefined;
+    unprovedReason = undefined;
   });
 
   async function arrives(
@@ -36,7 +36,7 @@ describe("when a domain arrives from another host", () => {
   ): Promise<void> {
     const parts = {
       metadata,
-      control: { doubtOfArrival: async () => doubt },
+      control: { doubtOfArrival: async () => unprovedReason },
       self: "A",
       hostName: "alpha",
       ...(allowed.length > 0 && { networksAllowed: allowed }),
@@ -129,7 +129,7 @@ describe("when a domain arrives from another host", () => {
     await has("B", qemu("stream:/run/net", "bridge:br0"), "web-id");
     const domain = qemu("stream:/run/net", "bridge:br0", "tap:tap1");
     expect(await refused(domain, "user")).toEqual(["tap:tap1"]);
-    doubt = "it shows no ownership history";
+    unprovedReason = "it shows no ownership history";
     expect(await refused(domain, "user")).toEqual(["stream:/run/net", "bridge:br0", "tap:tap1"]);
   });
 });

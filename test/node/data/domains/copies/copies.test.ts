@@ -52,7 +52,9 @@ async function hostWith(path: string): Promise<CopiesDeps> {
   return {
     ...withGate({ metadata, paths, self: "A" }),
     hostName: "alpha",
-    control: { doubtOfArrival: (domain, source) => doubtOfArrival(deps, { domain, source }) },
+    control: {
+      doubtOfArrival: (domain, source) => doubtOfArrival(deps, { domain, source }),
+    },
     room: new ReceptionRoom({ hostName: "alpha", paths, limits }),
   };
 }
@@ -70,7 +72,7 @@ test("only the last owner is told of this host's copy, not a source that cannot 
   const host = await hostWith(path);
   expect(await examineCopies(host, arrivalFrom("M"))).toMatchObject({
     copies: [{ kind: "none" }],
-    doubt: "it shows no certificate",
+    unprovedReason: "it shows no certificate",
   });
   expect((await examineCopies(host, arrivalFrom("B"))).copies).toMatchObject([{ kind: "replica" }]);
 });

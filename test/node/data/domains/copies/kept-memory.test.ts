@@ -26,11 +26,11 @@ const MIB = 1 << 20;
 const SOURCE = { owner: "B", generation: 3 };
 const OWN = { host: "A", key: randomBytes(32) };
 let folder: string;
-let doubt: string | undefined;
+let unprovedReason: string | undefined;
 const removed = new Set<string>();
 beforeEach(() => {
   folder = mkdtempSync(join(tmpdir(), "sojourn-kept-memory-"));
-  doubt = undefined;
+  unprovedReason = undefined;
 });
 afterEach(() => rmSync(folder, { recursive: true }));
 
@@ -40,7 +40,7 @@ function keptWith({ bytesMax = 3 * MIB, spareBytes = 100 * MIB } = {}): KeptMemo
     paths: hostPaths(folder),
     log: NO_LOG,
     bytesMax,
-    control: { doubtOfArrival: async () => doubt, isInMaintenance: async () => false },
+    control: { doubtOfArrival: async () => unprovedReason, isInMaintenance: async () => false },
     spareBytes: async () => spareBytes,
     isRemoved: async (domain) => removed.has(domain),
   });
@@ -165,7 +165,7 @@ test("a source that has not proved that the domain is its own cannot use the mem
   expect(await arrival.file()).toBeUndefined();
   arrival.takeKeys([OWN]);
   expect(await arrival.file()).toEqual({ path, key: OWN.key });
-  doubt = "it shows no certificate";
+  unprovedReason = "it shows no certificate";
   expect(await arrival.file()).toBeUndefined();
 });
 

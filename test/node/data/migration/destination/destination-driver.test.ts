@@ -70,7 +70,7 @@ beforeEach(async () => {
     rehearse: async () => undefined,
     forget: done,
     prepareMemory: async () => ({ write: done, loaded: done, discard: done }),
-    memoryTurn: done,
+    takeMemoryLock: done,
     discardMemory: done,
     hasGuestEnded: async () => false,
     whyGuestLost: () => undefined,

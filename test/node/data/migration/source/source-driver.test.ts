@@ -48,7 +48,7 @@ async function startSource(
     inFlightBlocksMax,
     content = [],
     attachment,
-    guard,
+    filter,
     nowMs = () => 0,
     bandwidthMaxBytesPerSecond: bytesPerSecond,
   }: {
@@ -57,7 +57,7 @@ async function startSource(
     /** The blocks of the disk that are not zero. */
     content?: readonly number[];
     attachment?: Partial<Attachment>;
-    guard?: SourceDeps["guard"];
+    filter?: SourceDeps["filter"];
     nowMs?: () => number;
     bandwidthMaxBytesPerSecond?: number;
   },
@@ -84,7 +84,7 @@ async function startSource(
       log: NO_LOG,
       faults: new FaultPoints({ enabled: false }),
       attachment: { ...attachment, store: () => disk } as Partial<Attachment>,
-      guard,
+      filter,
       changed: () => undefined,
     } as Partial<SourceDeps> as SourceDeps,
     {
@@ -251,7 +251,7 @@ it("a block in doubt is sent again if the destination's daemon restarts before i
     {
       state: { phase: "negotiating", link: "down", attempt: 1 },
       inFlightBlocksMax: 24,
-      guard: { undecided: () => [{ vbd: 0, runs }], toSend: async () => [], close: async () => undefined },
+      filter: { undecided: () => [{ vbd: 0, runs }], toSend: async () => [], close: async () => undefined },
       attachment: {
         beginWindow: async () => undefined,
         startRounds: () => [{ written: new BlockBitmap(BLOCK_COUNT) }],

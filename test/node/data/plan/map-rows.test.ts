@@ -1,5 +1,5 @@
 import { expect, test } from "vitest";
-import { type Cells, countLanes } from "../../../../node/data/plan/vbd-lanes.ts";
+import { type Cells, countRows } from "../../../../node/data/plan/map-rows.ts";
 import { BlockBitmap } from "../../../../protocol/block-bitmap.ts";
 import { CHUNK_BLOCKS } from "../../../../protocol/block-bitmap-wire.ts";
 import { blockCountOf } from "../../../../protocol/units.ts";
@@ -43,15 +43,15 @@ test("on the map of a vbd each block counts once, in the newest set that has it"
         for (let block = cells.first; block < cells.end; block++) {
           const cell = Math.floor((block - cells.first) / cells.cellBlocks);
           const newest = sets.findIndex((set) => set.has(block));
-          for (const [lane, counts] of naive.entries())
-            counts[cell] = (counts[cell] ?? 0) + (lane === newest ? 1 : 0);
+          for (const [row, counts] of naive.entries())
+            counts[cell] = (counts[cell] ?? 0) + (row === newest ? 1 : 0);
         }
         if (isPacked) for (const set of sets) set.pack();
-        const lanes = await countLanes(
+        const rows = await countRows(
           sets.map((set) => set.chunks()),
           cells,
         );
-        expect(lanes.map((lane) => [...lane])).toEqual(naive);
+        expect(rows.map((row) => [...row])).toEqual(naive);
       },
     ),
     { seed: 7, numRuns: 30 },
@@ -71,14 +71,14 @@ test("the map of a 10 TiB vbd is computed in short turns, and without a copy of 
   const cells = { first: 0, end: blockCount, cellBlocks: Math.ceil(blockCount / 512) };
   const usedBytes = process.memoryUsage().rss;
   let turns = 0;
-  const lanes = await countLanes(
+  const rows = await countRows(
     sets.map((set) => set.chunks()),
     cells,
     () => void (turns += 1),
   );
-  const sum = (lane: Float64Array): number => lane.reduce((total, count) => total + count, 0);
-  expect(sum(lanes[0]!)).toBe(sets[0]!.population);
-  expect(lanes.reduce((total, lane) => total + sum(lane), 0)).toBe(blockCount);
+  const sum = (row: Float64Array): number => row.reduce((total, count) => total + count, 0);
+  expect(sum(rows[0]!)).toBe(sets[0]!.population);
+  expect(rows.reduce((total, row) => total + sum(row), 0)).toBe(blockCount);
   // The work takes some hundred milliseconds on any machine. It must let other code run in between, and `turns`
   // counts how often it does.
   expect(turns).toBeGreaterThan(20);

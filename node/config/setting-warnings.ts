@@ -6,31 +6,31 @@
 import { isAbsolute, resolve } from "node:path";
 import type { z } from "zod";
 import { pathMeant } from "../system/handed-text.ts";
-import { doubtUnit } from "../system/sizes.ts";
+import { unitWarning } from "../system/sizes.ts";
 import { canBeDialled } from "./address-types.ts";
 import type { NodeConfig } from "./config.ts";
 import { optionsOf, valueAt } from "./config-flags.ts";
 import type { Repeated } from "./handed-json.ts";
 
 /** A warning: a probable mistake in the settings or hooks of a host, its consequences, and the remedy. */
-export type Doubt = { readonly found: string; readonly costs: string; readonly remedy: string };
+export type SettingWarning = { readonly found: string; readonly costs: string; readonly remedy: string };
 
 /** A configuration as the user wrote it (`value`), and as the schema returned it (`config`). */
 type Settings = { value: unknown; config: NodeConfig; schema: z.ZodObject };
 
-export function doubtsOf(settings: Settings, repeated: readonly Repeated[]): Doubt[] {
+export function warningsOf(settings: Settings, repeated: readonly Repeated[]): SettingWarning[] {
   const { config, value } = settings;
   return [
-    ...repeated.map(doubtOfRepeated),
-    ...doubtOfDataDir(value, config),
-    ...doubtsOfSizes(settings),
-    ...doubtsOfAddresses(config),
-    ...doubtsOfNetworks(config),
-    ...doubtOfSocket(config),
+    ...repeated.map(warningOfRepeated),
+    ...warningOfDataDir(value, config),
+    ...warningsOfSizes(settings),
+    ...warningsOfAddresses(config),
+    ...warningsOfNetworks(config),
+    ...warningOfSocket(config),
   ];
 }
 
-function doubtOfRepeated({ path, lines: [first, second] }: Repeated): Doubt {
+function warningOfRepeated({ path, lines: [first, second] }: Repeated): SettingWarning {
   return {
     found: `${path.join(".")} appears twice in config.json, in lines ${first} and ${second}`,
     costs: "only the last one counts",
@@ -39,7 +39,7 @@ function doubtOfRepeated({ path, lines: [first, second] }: Repeated): Doubt {
 }
 
 /** The data folder is the one in which config.json lies, so a `dataDir` in that file is ignored. */
-function doubtOfDataDir(value: unknown, { dataDir }: NodeConfig): Doubt[] {
+function warningOfDataDir(value: unknown, { dataDir }: NodeConfig): SettingWarning[] {
   const named = (value as { dataDir?: unknown } | undefined)?.dataDir;
   if (named === undefined) return [];
   const folder = typeof named === "string" ? resolve(dataDir, pathMeant(named)) : String(named);
@@ -54,8 +54,8 @@ function doubtOfDataDir(value: unknown, { dataDir }: NodeConfig): Doubt[] {
 }
 
 /** Below this, a size without a unit cannot mean bytes. */
-const BYTES_DOUBTED = 1 << 20;
-const RATE_DOUBTED = 1024;
+const PLAUSIBLE_BYTES_MIN = 1 << 20;
+const PLAUSIBLE_RATE_MIN = 1024;
 
 /** For each size setting: the unit that users tend to omit, and the consequence of a far too small value. */
 const COSTS: Readonly<Record<string, { unit: string; costs: string }>> = {
@@ -70,14 +70,14 @@ const COSTS: Readonly<Record<string, { unit: string; costs: string }>> = {
   },
 };
 
-function doubtsOfSizes({ value, schema }: Settings): Doubt[] {
+function warningsOfSizes({ value, schema }: Settings): SettingWarning[] {
   return optionsOf(schema).flatMap(({ path, flag }) => {
     if (!flag.endsWith(" <size>")) return [];
     const said = valueAt(value, path);
     const name = path.join(".");
     const { unit, costs } = COSTS[name] ?? { unit: "MiB", costs: "that value is too small to be useful" };
-    const leastBytes = name.includes("PerSecond") ? RATE_DOUBTED : BYTES_DOUBTED;
-    if (said === undefined || doubtUnit(String(said), { leastBytes, unit }) === undefined) return [];
+    const leastBytes = name.includes("PerSecond") ? PLAUSIBLE_RATE_MIN : PLAUSIBLE_BYTES_MIN;
+    if (said === undefined || unitWarning(String(said), { leastBytes, unit }) === undefined) return [];
     const number = String(said).trim();
     return {
       found: `${name} has no unit, and so it is ${number} bytes`,
@@ -87,7 +87,7 @@ function doubtsOfSizes({ value, schema }: Settings): Doubt[] {
   });
 }
 
-function doubtsOfAddresses({ control, data, discovery }: NodeConfig): Doubt[] {
+function warningsOfAddresses({ control, data, discovery }: NodeConfig): SettingWarning[] {
   const told = [
     ...(control.announce ?? []).map((address) => ["control.announce", address] as const),
     ...(data.announce ?? []).map((address) => ["data.announce", address] as const),
@@ -102,7 +102,7 @@ function doubtsOfAddresses({ control, data, discovery }: NodeConfig): Doubt[] {
     }));
 }
 
-function doubtsOfNetworks({ migration: { networksAllowed = [] } }: NodeConfig): Doubt[] {
+function warningsOfNetworks({ migration: { networksAllowed = [] } }: NodeConfig): SettingWarning[] {
   return networksAllowed
     .filter((network) => /^(?!stream:).*[;,]/.test(network))
     .map((network) => ({
@@ -112,7 +112,7 @@ function doubtsOfNetworks({ migration: { networksAllowed = [] } }: NodeConfig): 
     }));
 }
 
-function doubtOfSocket({ api: { socketPath }, dataDir }: NodeConfig): Doubt[] {
+function warningOfSocket({ api: { socketPath }, dataDir }: NodeConfig): SettingWarning[] {
   if (isAbsolute(socketPath)) return [];
   return [
     {

@@ -1,23 +1,23 @@
 import { expect, test } from "vitest";
-import { Turn } from "../../../../node/data/migration/turn.ts";
+import { MemoryLock } from "../../../../node/data/migration/memory-lock.ts";
 
 test("memory copies take turns in their order, and one that gives up while it waits delays no other", async () => {
-  const turn = new Turn<object>();
+  const lock = new MemoryLock<object>();
   const [a, b, c] = [{}, {}, {}];
   const went: string[] = [];
   const take = (name: string, holder: object): Promise<number> =>
-    turn.take(holder).then(() => went.push(name));
+    lock.take(holder).then(() => went.push(name));
   const all = [take("a", a), take("b", b), take("c", c)];
   await all[0];
-  await turn.take(a);
+  await lock.take(a);
   expect(went).toEqual(["a"]);
-  turn.leave(b);
+  lock.leave(b);
   await all[1];
   expect(went).toEqual(["a", "b"]);
-  turn.leave(b);
-  turn.leave(a);
+  lock.leave(b);
+  lock.leave(a);
   await all[2];
   expect(went).toEqual(["a", "b", "c"]);
-  turn.leave(c);
-  await turn.take(b);
+  lock.leave(c);
+  await lock.take(b);
 });

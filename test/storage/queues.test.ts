@@ -1,5 +1,5 @@
 import { expect, test } from "vitest";
-import { KeyedLock } from "../../storage/turns.ts";
+import { KeyedLock } from "../../storage/queues.ts";
 
 test("a keyed lock runs work of one key in order, also after a failure, and lets other keys pass", async () => {
   const lock = new KeyedLock();

@@ -1,17 +1,17 @@
 /**
- * Takes and releases the lock that lets one outgoing migration copy memory at a time (the "turn"). If its destination
+ * Takes and releases the lock that lets one outgoing migration copy memory at a time. If its destination
  * does not answer, a migration "rests": it releases the lock, and others go first.
  */
 
 import type { SourceState } from "../../../../protocol/source.ts";
 import { Limit } from "../../transfer/stall-watch.ts";
-import type { SharedTurns } from "./outgoing-deps.ts";
+import type { SharedLocks } from "./outgoing-deps.ts";
 
 /** After this time without a link, a migration lets others go first. */
 const REST_AFTER_MS = 3_000;
 
-export class TurnTaking {
-  readonly #turns: SharedTurns;
+export class LockHold {
+  readonly #locks: SharedLocks;
   /** Identifies this migration among those that wait for the memory lock. */
   readonly #holder: object;
   /**
@@ -21,8 +21,8 @@ export class TurnTaking {
   readonly #absence = new Limit(REST_AFTER_MS, () => this.#rest(true));
   #isResting = false;
 
-  constructor(turns: SharedTurns, holder: object) {
-    this.#turns = turns;
+  constructor(locks: SharedLocks, holder: object) {
+    this.#locks = locks;
     this.#holder = holder;
   }
 
@@ -32,7 +32,7 @@ export class TurnTaking {
 
   /** Resolves when the migration holds the lock, or has ended while it waited. */
   async take(): Promise<void> {
-    await this.#turns.memory.take(this.#holder);
+    await this.#locks.memory.take(this.#holder);
   }
 
   /** Call this after each step of the state machine. Releases the lock when the migration does not need it now. */
@@ -40,13 +40,13 @@ export class TurnTaking {
     const isAway = isUndecided(state) && isAwaitingPeer(state);
     this.#absence.see(isAway);
     if (!isAway && this.#isResting) this.#rest(false);
-    if (!usesMemory(state) || this.#isResting) this.#turns.memory.leave(this.#holder);
+    if (!usesMemory(state) || this.#isResting) this.#locks.memory.leave(this.#holder);
   }
 
   #rest(isResting: boolean): void {
     this.#isResting = isResting;
-    if (isResting) this.#turns.memory.leave(this.#holder);
-    this.#turns.changed();
+    if (isResting) this.#locks.memory.leave(this.#holder);
+    this.#locks.changed();
   }
 
   stop(): void {

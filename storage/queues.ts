@@ -1,5 +1,5 @@
 /** Runs pieces of work one after the other, in the order of the calls. */
-export class Turns {
+export class SerialQueue {
   #last: Promise<unknown> = Promise.resolve();
 
   /**
@@ -21,24 +21,24 @@ export class Turns {
 
 /** One lock per key. Idle keys take no memory. */
 export class KeyedLock {
-  readonly #queues = new Map<string, { turns: Turns; waiting: number }>();
+  readonly #queues = new Map<string, { queue: SerialQueue; waiting: number }>();
 
   /** Runs `work` after all earlier work with the same key. */
   async run<T>(key: string, work: () => Promise<T>): Promise<T> {
-    const queue = this.#queues.get(key) ?? { turns: new Turns(), waiting: 0 };
-    this.#queues.set(key, queue);
-    queue.waiting += 1;
+    const entry = this.#queues.get(key) ?? { queue: new SerialQueue(), waiting: 0 };
+    this.#queues.set(key, entry);
+    entry.waiting += 1;
     try {
-      return await queue.turns.run(work);
+      return await entry.queue.run(work);
     } finally {
-      queue.waiting -= 1;
-      if (queue.waiting === 0) this.#queues.delete(key);
+      entry.waiting -= 1;
+      if (entry.waiting === 0) this.#queues.delete(key);
     }
   }
 }
 
 /** Runs pieces of work concurrently, at most `atOnce` of them at a time, in the order of the calls. */
-export class Lanes {
+export class Semaphore {
   readonly #waiting: (() => void)[] = [];
   #free: number;
 

@@ -4,7 +4,7 @@
  */
 
 import { setTimeout as pause } from "node:timers/promises";
-import { Turns } from "../../../storage/turns.ts";
+import { SerialQueue } from "../../../storage/queues.ts";
 import { busyWith, isBlockJob, type Qmp } from "./block-jobs.ts";
 import type { JobInfo, QmpCommandName } from "./commands.ts";
 import { ignoreRefusal } from "./errors.ts";
@@ -18,7 +18,7 @@ const POLL_MS = 2;
 /** The wait is limited, because the job may itself be waiting for our exports. */
 const PAUSE_WAIT_MS_MAX = 1_000;
 
-export class JobGuard {
+export class JobBarrier {
   readonly #qmp: Qmp;
   /** The ids of our jobs that only reserve these ids. */
   readonly #reserved = new Set<string>();
@@ -26,7 +26,7 @@ export class JobGuard {
   #events = 0;
   /** That count when QEMU last had no job. */
   #idleAt: number | undefined;
-  readonly #turns = new Turns();
+  readonly #queue = new SerialQueue();
   #asking: Promise<JobInfo[]> | undefined;
 
   constructor(qmp: Qmp) {
@@ -90,7 +90,7 @@ export class JobGuard {
   }
 
   #whilePaused<T>(jobs: readonly JobInfo[], query: () => Promise<T>): Promise<T> {
-    return this.#turns.run(async () => {
+    return this.#queue.run(async () => {
       const paused: string[] = [];
       try {
         // QEMU refuses if the job is paused already, or is ending.

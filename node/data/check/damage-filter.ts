@@ -13,7 +13,7 @@ import { SUM_UNKNOWN, sumsOf } from "../../../storage/sums/block-sum.ts";
 import type { SumFile } from "../../../storage/sums/sum-file.ts";
 import type { DataDeps } from "../deps.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
-import type { ComparedDigests, Comparison, ComparisonGuard } from "../transfer/block-reader.ts";
+import type { ComparedDigests, Comparison, DamageFilter } from "../transfer/block-reader.ts";
 import type { Reach } from "./check-runs.ts";
 import { type Damage, type Doubts, damageDoubt } from "./doubts.ts";
 import { type KeepingDeps, keepBlocks } from "./kept-blocks.ts";
@@ -21,7 +21,7 @@ import { fetchMatching } from "./matching-blocks.ts";
 
 type Deps = KeepingDeps & DataDeps<"log"> & { domains: HostDomains; doubts: Doubts };
 
-export class SoundBlocksGuard implements ComparisonGuard {
+export class SoundBlocksFilter implements DamageFilter {
   readonly #deps: Deps;
   readonly #comparison: Comparison;
   readonly #reach: Reach;

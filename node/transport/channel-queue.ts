@@ -1,12 +1,12 @@
 /**
- * A lane is one direction of an in-memory channel: a queue of frames. The sender waits while `windowSizeBytes` or more
+ * One direction of an in-memory channel: a queue of frames. The sender waits while `windowSizeBytes` or more
  * are unread.
  */
 
-import { untilAborted } from "../../storage/turns.ts";
+import { untilAborted } from "../../storage/queues.ts";
 import { FRAME_HEADER_SIZE } from "./framing.ts";
 
-export class MemoryLane {
+export class ChannelQueue {
   readonly #windowSizeBytes: number;
   readonly #onSent: ((sizeBytes: number) => void) | undefined;
   readonly #frames: Uint8Array[] = [];

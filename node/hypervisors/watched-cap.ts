@@ -12,7 +12,7 @@ import { join } from "node:path";
 import type { z } from "zod";
 import { quietly } from "../../protocol/errors.ts";
 import { unlessMissing } from "../../storage/files/missing.ts";
-import { KeyedLock } from "../../storage/turns.ts";
+import { KeyedLock } from "../../storage/queues.ts";
 import { type Child, startChild } from "../system/child-process.ts";
 import { replaceFile } from "../system/replace-file.ts";
 import { adminPath } from "../system/run.ts";
@@ -33,14 +33,14 @@ export type CapMeans<Note> = {
   undoScript(note: Note): { script: string; values: readonly string[] };
 };
 
-type Cap<Note> = { note: Note; guard?: Child; wish?: CapWish; retry?: NodeJS.Timeout };
+type Cap<Note> = { note: Note; watcher?: Child; wish?: CapWish; retry?: NodeJS.Timeout };
 
 const NOTE_FILE = "cpu-cap.json";
 const RETRY_MS = 2_000;
 /** Waits for the end of its input, which only this process holds open, or for a signal. */
-const GUARD = "trap : HUP INT TERM; read _";
+const WATCHER = "trap : HUP INT TERM; read _";
 
-export class GuardedCap<Note> implements CpuCap {
+export class WatchedCap<Note> implements CpuCap {
   readonly #means: CapMeans<Note>;
   readonly #runDir: string;
   readonly #caps = new Map<string, Cap<Note>>();
@@ -59,9 +59,9 @@ export class GuardedCap<Note> implements CpuCap {
     return this.#lock.run(id, async () => {
       const cap = (await this.#find(id)) ?? { note: await this.#means.prepare(id) };
       clearTimeout(cap.retry);
-      if (cap.guard === undefined) {
+      if (cap.watcher === undefined) {
         await replaceFile(this.#notePath(id), JSON.stringify(cap.note));
-        cap.guard = await startGuard(this.#means.undoScript(cap.note));
+        cap.watcher = await startWatcher(this.#means.undoScript(cap.note));
       }
       this.#caps.set(id, cap);
       cap.wish = wish;
@@ -84,7 +84,7 @@ export class GuardedCap<Note> implements CpuCap {
         throw error;
       }
       this.#caps.delete(id);
-      cap.guard?.kill("SIGKILL");
+      cap.watcher?.kill("SIGKILL");
       await rm(this.#notePath(id), { force: true });
     });
   }
@@ -124,14 +124,14 @@ export class GuardedCap<Note> implements CpuCap {
   }
 }
 
-async function startGuard({ script, values }: ReturnType<CapMeans<unknown>["undoScript"]>): Promise<Child> {
-  const guard = await startChild("sh", ["-c", `${GUARD}; ${script}`, "sojourn-cap-guard", ...values], {
+async function startWatcher({ script, values }: ReturnType<CapMeans<unknown>["undoScript"]>): Promise<Child> {
+  const watcher = await startChild("sh", ["-c", `${WATCHER}; ${script}`, "sojourn-cap-guard", ...values], {
     // Give the shell its own session, so that it survives a signal to the daemon's process group.
     detached: true,
     stdio: ["pipe", "ignore", "ignore"],
     env: { PATH: adminPath() },
   });
-  guard.unref();
-  (guard.stdin as Socket).on("error", () => {}).unref();
-  return guard;
+  watcher.unref();
+  (watcher.stdin as Socket).on("error", () => {}).unref();
+  return watcher;
 }

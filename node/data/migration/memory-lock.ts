@@ -2,7 +2,7 @@
  * A lock with one holder at a time; the others wait in order. It keeps memory copies apart: two at once take twice as
  * long, their guests write twice as much meanwhile, and both are frozen at the same time.
  */
-export class Turn<Holder extends object> {
+export class MemoryLock<Holder extends object> {
   #holder: Holder | undefined;
   #waiting: { holder: Holder; go(): void }[] = [];
 

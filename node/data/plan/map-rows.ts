@@ -1,9 +1,9 @@
 /**
  * Counts how many blocks of each of several sets lie in each part of a disk, to draw a picture of it. The parts
- * ("cells") have equal size, and the counts of one set are its "lane". A block that is in several sets counts only in
+ * ("cells") have equal size, and the counts of one set are its "row". A block that is in several sets counts only in
  * the first of them.
  *
- *     sets    ■■□□□□■□     newest first      lanes   ■■□□□□■□
+ *     sets    ■■□□□□■□     newest first      rows    ■■□□□□■□
  *             □■■□□□■■                               □□■□□□□■
  *
  * The sets are read chunk by chunk, side by side, so that this takes the memory of a few chunks whatever the disk's
@@ -21,7 +21,7 @@ import type { BlockIndex } from "../../../protocol/units.ts";
 export type Cells = { first: BlockIndex; end: BlockIndex; cellBlocks: number };
 
 /** For one set of blocks: how many of its blocks lie in each cell. */
-export type Lane = Float64Array;
+export type MapRow = Float64Array;
 
 /** The work is interrupted after this time, so that other work on the event loop does not wait for longer. */
 const TURN_MS = 2;
@@ -31,15 +31,15 @@ export function cellCountOf({ first, end, cellBlocks }: Cells): number {
 }
 
 /**
- * Returns a lane for each set. `sets` are the chunks of block-bitmaps (`BlockBitmap.chunks`). Yields to the event loop
+ * Returns a row for each set. `sets` are the chunks of block-bitmaps (`BlockBitmap.chunks`). Yields to the event loop
  * every `TURN_MS`. `onTurn` is called after each yield, and may throw to give up.
  */
-export async function countLanes(
+export async function countRows(
   sets: readonly Iterable<PlacedChunks>[],
   cells: Cells,
   onTurn: () => void = () => {},
-): Promise<Lane[]> {
-  const lanes = sets.map(() => new Float64Array(cellCountOf(cells)));
+): Promise<MapRow[]> {
+  const rows = sets.map(() => new Float64Array(cellCountOf(cells)));
   const readers = sets.map((set) => new ChunkReader(set));
   const last = Math.floor((cells.end - 1) / CHUNK_BLOCKS);
   let turnEndMs = 0;
@@ -49,24 +49,24 @@ export async function countLanes(
       onTurn();
       turnEndMs = performance.now() + TURN_MS;
     }
-    countChunk(index, readers, { cells, lanes });
+    countChunk(index, readers, { cells, rows });
   }
-  return lanes;
+  return rows;
 }
 
 function countChunk(
   index: number,
   readers: readonly ChunkReader[],
-  { cells, lanes }: { cells: Cells; lanes: readonly Lane[] },
+  { cells, rows }: { cells: Cells; rows: readonly MapRow[] },
 ): void {
   let seen: Chunk | undefined;
   for (const [number, reader] of readers.entries()) {
     if (seen === "full") return;
     const chunk = reader.at(index);
     if (chunk === undefined) continue;
-    if (seen !== undefined) eachCell(index, seen, cells, (cell, count) => (lanes[number]![cell]! -= count));
+    if (seen !== undefined) eachCell(index, seen, cells, (cell, count) => (rows[number]![cell]! -= count));
     seen = withChunk(seen, chunk);
-    eachCell(index, seen, cells, (cell, count) => (lanes[number]![cell]! += count));
+    eachCell(index, seen, cells, (cell, count) => (rows[number]![cell]! += count));
   }
 }
 

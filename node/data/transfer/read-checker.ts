@@ -18,7 +18,7 @@ export type LiveReading = {
   refuseChanged?: (() => Promise<void>) | undefined;
 };
 
-export type ReadGuard = {
+export type ReadChecker = {
   /**
    * Returns a store that reads `store`, and replaces damaged blocks with sound ones where it can. Pass `withheld` while the
    * guest uses its disks directly. Its latest writes look like damage then, so such blocks are only added to that set.
@@ -31,8 +31,8 @@ export type ReadGuard = {
   close(): Promise<void>;
 };
 
-export type ReadGuardDeps = {
-  guardReads?(reading: LiveReading): ReadGuard;
+export type ReadCheckerDeps = {
+  checkReads?(reading: LiveReading): ReadChecker;
   /** Returns `LiveReading.written` for the closed disks of a VM that is off. The caller holds the VM's lock. */
   writesAtRest?(domain: DomainRecord): Promise<LiveReading["written"]>;
 };
