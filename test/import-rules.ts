@@ -27,6 +27,7 @@ const ROOMS_NEVER_IMPORTED: Record<string, readonly string[]> = {
   archive: ["api", "control", "transport", "cli"],
   control: ["api", "archive", "data", "cli"],
   data: ["api", "archive", "control", "cli"],
+  formats: ["api", "archive", "control", "data", "transport", "cli"],
   hypervisors: ["api", "control", "data", "cli", "test-guest"],
   "test-guest": ["api", "control", "data", "transport", "cli"],
   fencing: ["api", "contract", "control", "data", "ipc", "transport", "cli", "config", "errors"],
@@ -118,7 +119,7 @@ export const CLI_MAY_IMPORT = [
   "node/hypervisors/kinds.ts",
   "node/hypervisors/guest-console.ts",
   // For `export` and `import`, which have a file and a passphrase that the daemon never sees.
-  "node/data/export/file-link.ts",
+  "node/formats/export/file-link.ts",
   "node/archive/export/file-reader.ts",
   "node/archive/export/file-writer.ts",
   // For `backup --to`, which writes to a folder of this host with its user's permissions.
@@ -234,7 +235,6 @@ const GATE = "node/data/domains/disks/gate/";
 export const UNGATED: Record<string, readonly string[]> = {
   "logs, checksums and notes beside a disk": [
     "data/attachment/grown-log",
-    "data/backup/backup-list",
     "data/backup/backup-marks",
     "data/domains/changes/managed-disks",
     "data/domains/copies/kept-memory",
@@ -248,6 +248,7 @@ export const UNGATED: Record<string, readonly string[]> = {
     "data/recovery/ownership",
     "data/replication/sets-at-stop",
     "data/restore/switch-disks",
+    "formats/backup/backup-list",
   ],
   "undo logs and kept blocks in the data folder, which no VM can use": [
     "data/check/kept-blocks",
@@ -256,7 +257,6 @@ export const UNGATED: Record<string, readonly string[]> = {
   "a folder whose images the gate has deleted": ["data/restore/replaced-states"],
   "their own unfinished work": [
     "data/attachment/copy-file",
-    "data/backup/image-blocks",
     "data/domains/changes/new-vbd",
     "data/domains/changes/vbd-image",
     "data/domains/guests/live-imports",
@@ -266,6 +266,7 @@ export const UNGATED: Record<string, readonly string[]> = {
     "data/restore/fetch-disks",
     "data/restore/pending-restores",
     "data/snapshot/spool",
+    "formats/backup/image-blocks",
     "hypervisors/volume-stores",
   ],
   "the first name of a file that has got a second one": [
@@ -321,7 +322,7 @@ export function waysAroundGate(
   { path, text }: SourceFile,
   excepted = Object.values(UNGATED).flat(),
 ): string[] {
-  if (!/^node\/(data|hypervisors)\//.test(path) || path.startsWith(GATE)) return [];
+  if (!/^node\/(data|formats|hypervisors)\//.test(path) || path.startsWith(GATE)) return [];
   const imported = [...text.matchAll(/^import (?!type )([^;]*) from "node:fs(?:\/promises)?";/gm)].map(
     ([, names]) => names,
   );

@@ -7,7 +7,7 @@ import { closeInheritedDescriptors } from "../../storage/files/inherited-descrip
 import { hostPaths } from "../config/host-paths.ts";
 import { lastingPath } from "../config/typed-paths.ts";
 import type { Calls } from "../contract/backup-steps.ts";
-import { offerFile } from "../data/export/file-link.ts";
+import { offerFile } from "../formats/export/file-link.ts";
 import {
   type BackupCall,
   type FolderParentSide,

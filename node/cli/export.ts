@@ -10,7 +10,7 @@ import { FileWriter } from "../archive/export/file-writer.ts";
 import { lastingPath, newPath } from "../config/typed-paths.ts";
 import type { Api, Imported } from "../contract/api.ts";
 import type { ControlClient } from "../contract/client.ts";
-import { type ExportTarget, type ImportSource, offerFile } from "../data/export/file-link.ts";
+import { type ExportTarget, type ImportSource, offerFile } from "../formats/export/file-link.ts";
 import { formatSize } from "../system/sizes.ts";
 import { sizeWithUnit } from "./arguments.ts";
 import { type ApiOptions, addApiCommand, printResult, withClient } from "./command.ts";

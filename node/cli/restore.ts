@@ -105,7 +105,7 @@ async function folderParams(
 }
 
 async function restore(client: ControlClient, { params, options, later }: Restore): Promise<void> {
-  const { offerFile } = await import("../data/export/file-link.ts");
+  const { offerFile } = await import("../formats/export/file-link.ts");
   const { openFolder } = await import("../archive/backup/folder-source.ts");
   const { dataDir } = await client.call("info", {});
   const search = new ProgressLine(`search for damage in ${params.from}`);

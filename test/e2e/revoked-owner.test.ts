@@ -6,7 +6,7 @@ import { join } from "node:path";
 import { expect, onTestFinished, test } from "vitest";
 import { openFolder } from "../../node/archive/backup/folder-source.ts";
 import type { RestoreNews } from "../../node/contract/api.ts";
-import { offerFile } from "../../node/data/export/file-link.ts";
+import { offerFile } from "../../node/formats/export/file-link.ts";
 import { closingWith } from "../../node/system/closing.ts";
 import { Cluster, ClusterHost } from "../../testnet/harness/cluster.ts";
 import { until } from "../../testnet/harness/waiting.ts";

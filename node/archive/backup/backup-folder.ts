@@ -26,6 +26,7 @@ import { syncDirectoryOf } from "../../../storage/files/byte-file.ts";
 import { SpaceMeter, spaceAt } from "../../../storage/files/free-space.ts";
 import { isPresent } from "../../../storage/files/missing.ts";
 import type { Backup } from "../../contract/api.ts";
+import { NodeError } from "../../errors/errors.ts";
 import {
   type BackupList,
   examineList,
@@ -39,12 +40,11 @@ import {
   stampOf,
   timeInName,
   writeList,
-} from "../../data/backup/backup-list.ts";
-import { areChangesSound } from "../../data/backup/changes-file.ts";
-import { damageTexts, isSound, rangesText } from "../../data/backup/folder-check.ts";
-import { imagesIn, lostFileOf, sumFilesOf, temporaryFilesOf } from "../../data/backup/folder-files.ts";
-import type { TakeSpace } from "../../data/backup/image-blocks.ts";
-import { NodeError } from "../../errors/errors.ts";
+} from "../../formats/backup/backup-list.ts";
+import { areChangesSound } from "../../formats/backup/changes-file.ts";
+import { damageTexts, isSound, rangesText } from "../../formats/backup/folder-check.ts";
+import { imagesIn, lostFileOf, sumFilesOf, temporaryFilesOf } from "../../formats/backup/folder-files.ts";
+import type { TakeSpace } from "../../formats/backup/image-blocks.ts";
 import { keepText, parseKeep } from "../../system/retention.ts";
 import { formatSize } from "../../system/sizes.ts";
 import { keepAside, mayBeLost } from "./folder-aside.ts";

@@ -10,9 +10,9 @@ import { syncDirectoryOf } from "../../../storage/files/byte-file.ts";
 import { isPresent } from "../../../storage/files/missing.ts";
 import type { Backup } from "../../contract/api.ts";
 import { copyToFile } from "../../data/attachment/copy-file.ts";
-import { type BackupList, stampOf, writeList } from "../../data/backup/backup-list.ts";
-import { imagesIn, layersIn } from "../../data/backup/folder-files.ts";
-import type { TakeSpace } from "../../data/backup/image-blocks.ts";
+import { type BackupList, stampOf, writeList } from "../../formats/backup/backup-list.ts";
+import { imagesIn, layersIn } from "../../formats/backup/folder-files.ts";
+import type { TakeSpace } from "../../formats/backup/image-blocks.ts";
 
 /** The errors of a file system without hard links, and of a link to another user's file. */
 const NO_LINK: readonly (string | undefined)[] = ["EPERM", "ENOTSUP", "EOPNOTSUPP", "ENOSYS", "EMLINK"];

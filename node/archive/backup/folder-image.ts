@@ -20,9 +20,9 @@ import { BASE_ALLOCATION, CHANGED_CONTEXT, DAMAGED_CONTEXT } from "../../../stor
 import { sumOf, sumsOf } from "../../../storage/sums/block-sum.ts";
 import { SumFile } from "../../../storage/sums/sum-file.ts";
 import { copyToFile, isCloned } from "../../data/attachment/copy-file.ts";
-import { type FileSums, formatOf } from "../../data/backup/backup-list.ts";
-import { Changes, ChangesWriter } from "../../data/backup/changes-file.ts";
-import { openSums, sumFilesOf, temporaryFilesOf } from "../../data/backup/folder-files.ts";
+import { type FileSums, formatOf } from "../../formats/backup/backup-list.ts";
+import { Changes, ChangesWriter } from "../../formats/backup/changes-file.ts";
+import { openSums, sumFilesOf, temporaryFilesOf } from "../../formats/backup/folder-files.ts";
 import {
   createImage,
   type ImageShape,
@@ -31,7 +31,7 @@ import {
   readImage,
   type TakeSpace,
   writeSparse,
-} from "../../data/backup/image-blocks.ts";
+} from "../../formats/backup/image-blocks.ts";
 import { type CloseLater, closing } from "../../system/closing.ts";
 import type { Scrubbed } from "./folder-scrub.ts";
 import { type DoubtedBlock, ImageUpdate } from "./image-update.ts";

@@ -14,10 +14,10 @@ import { NbdClient } from "../../../storage/nbd/client.ts";
 import { sumsOf } from "../../../storage/sums/block-sum.ts";
 import { SumFile } from "../../../storage/sums/sum-file.ts";
 import type { SumSeal } from "../../../storage/sums/sum-seal.ts";
-import { isSound } from "../../data/backup/folder-check.ts";
-import { sumFilesOf } from "../../data/backup/folder-files.ts";
-import type { TakeSpace } from "../../data/backup/image-blocks.ts";
 import { unnamedAmong } from "../../data/domains/layers/unused-layers.ts";
+import { isSound } from "../../formats/backup/folder-check.ts";
+import { sumFilesOf } from "../../formats/backup/folder-files.ts";
+import type { TakeSpace } from "../../formats/backup/image-blocks.ts";
 import type { Scrubbed } from "./folder-scrub.ts";
 
 /** This modification time marks a layer as verified. Any write removes the mark, and so do most copy tools. */

@@ -3,9 +3,9 @@
 import type { BlockIndex, BlockRun } from "../../../protocol/units.ts";
 import type { ReadPace } from "../../../storage/blocks/layer-file.ts";
 import type { SumFile } from "../../../storage/sums/sum-file.ts";
-import type { BackupList } from "../../data/backup/backup-list.ts";
-import { checkFile, type FileCheck, isSound } from "../../data/backup/folder-check.ts";
-import { type FolderFile, imagesIn, layersIn } from "../../data/backup/folder-files.ts";
+import type { BackupList } from "../../formats/backup/backup-list.ts";
+import { checkFile, type FileCheck, isSound } from "../../formats/backup/folder-check.ts";
+import { type FolderFile, imagesIn, layersIn } from "../../formats/backup/folder-files.ts";
 import { sliceOf } from "./slices.ts";
 
 const ROUND_MS = 30 * 24 * 3_600_000;

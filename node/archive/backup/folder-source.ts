@@ -10,6 +10,8 @@ import type { ReadPace } from "../../../storage/blocks/layer-file.ts";
 import { StorageError } from "../../../storage/errors.ts";
 import { lastChangeOf } from "../../../storage/files/file-identity.ts";
 import { hostPaths } from "../../config/host-paths.ts";
+import { PIECE_BYTES, type RestoreSource, sourceOf } from "../../data/restore/restore-source.ts";
+import { NodeError } from "../../errors/errors.ts";
 import {
   type BackupList,
   doubtedText,
@@ -21,7 +23,7 @@ import {
   listProblemOf,
   type OlderState,
   stampOf,
-} from "../../data/backup/backup-list.ts";
+} from "../../formats/backup/backup-list.ts";
 import {
   checkFile,
   checkFolder,
@@ -29,11 +31,9 @@ import {
   type FileCheck,
   type FolderCheck,
   isSound,
-} from "../../data/backup/folder-check.ts";
-import { imagesIn, lostFileOf, temporaryFilesOf } from "../../data/backup/folder-files.ts";
-import { contentsOf, readImage } from "../../data/backup/image-blocks.ts";
-import { PIECE_BYTES, type RestoreSource, sourceOf } from "../../data/restore/restore-source.ts";
-import { NodeError } from "../../errors/errors.ts";
+} from "../../formats/backup/folder-check.ts";
+import { imagesIn, lostFileOf, temporaryFilesOf } from "../../formats/backup/folder-files.ts";
+import { contentsOf, readImage } from "../../formats/backup/image-blocks.ts";
 import type { RestoredState } from "../../ipc/restore-side.ts";
 import type { CloseLater } from "../../system/closing.ts";
 import { formatSize } from "../../system/sizes.ts";

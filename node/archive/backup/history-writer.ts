@@ -29,10 +29,10 @@ import {
   type OlderDisk,
   type OlderState,
   timeInName,
-} from "../../data/backup/backup-list.ts";
-import { Changes } from "../../data/backup/changes-file.ts";
-import { imagesIn, openSums, sumFilesOf, temporaryFilesOf } from "../../data/backup/folder-files.ts";
-import { readImage, type TakeSpace } from "../../data/backup/image-blocks.ts";
+} from "../../formats/backup/backup-list.ts";
+import { Changes } from "../../formats/backup/changes-file.ts";
+import { imagesIn, openSums, sumFilesOf, temporaryFilesOf } from "../../formats/backup/folder-files.ts";
+import { readImage, type TakeSpace } from "../../formats/backup/image-blocks.ts";
 import { type CloseLater, closing } from "../../system/closing.ts";
 import { localMsOf, localText } from "../../system/local-time.ts";
 import { keptBy, parseKeep } from "../../system/retention.ts";

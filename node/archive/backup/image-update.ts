@@ -12,14 +12,14 @@ import { runsIn } from "../../../storage/blocks/replaced-blocks.ts";
 import { sumOf, sumsOf } from "../../../storage/sums/block-sum.ts";
 import type { SumFile } from "../../../storage/sums/sum-file.ts";
 import { PAGE_BYTES } from "../../../storage/sums/sum-page.ts";
-import { ChangesWriter } from "../../data/backup/changes-file.ts";
+import { ChangesWriter } from "../../formats/backup/changes-file.ts";
 import {
   contentsOf,
   dataPieces,
   differingParts,
   piecesOf,
   type TakeSpace,
-} from "../../data/backup/image-blocks.ts";
+} from "../../formats/backup/image-blocks.ts";
 
 type Parts = {
   image: BlockStore;

@@ -2,8 +2,8 @@
 
 import { NbdClient } from "../../../storage/nbd/client.ts";
 import type { Backup } from "../../contract/api.ts";
-import type { LeftOutDisk } from "../../data/backup/backup-list.ts";
 import { NodeError } from "../../errors/errors.ts";
+import type { LeftOutDisk } from "../../formats/backup/backup-list.ts";
 
 /** Where a qcow2 image's header has the size that the guest sees. */
 const QCOW2_SIZE_AT = 24;

@@ -13,7 +13,7 @@ import { blockCountOf } from "../../../protocol/units.ts";
 import { StorageError } from "../../../storage/errors.ts";
 import { FdByteFile } from "../../../storage/files/byte-file.ts";
 import { UndoLog } from "../../../storage/logs/undo-log.ts";
-import type { BackupList, OlderDisk, OlderState } from "../../data/backup/backup-list.ts";
+import type { BackupList, OlderDisk, OlderState } from "../../formats/backup/backup-list.ts";
 import type { CloseLater } from "../../system/closing.ts";
 import { localText, statesText } from "../../system/local-time.ts";
 

@@ -8,9 +8,9 @@ import type { ByteRange } from "../../../storage/blocks/fd-block-store.ts";
 import { ReadOnlyStore } from "../../../storage/blocks/read-only-store.ts";
 import { sizeOfPath } from "../../../storage/files/path-size.ts";
 import { SummedStore } from "../../../storage/sums/summed-store.ts";
-import { ChangedImage, Changes } from "../../data/backup/changes-file.ts";
-import { type FolderFile, openSums } from "../../data/backup/folder-files.ts";
-import { readImage } from "../../data/backup/image-blocks.ts";
+import { ChangedImage, Changes } from "../../formats/backup/changes-file.ts";
+import { type FolderFile, openSums } from "../../formats/backup/folder-files.ts";
+import { readImage } from "../../formats/backup/image-blocks.ts";
 import type { CloseLater } from "../../system/closing.ts";
 
 /** `salvaged`: damaged ranges that the user accepts. Reads return their bytes, or zeroes if they are unreadable. */

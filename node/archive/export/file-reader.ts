@@ -2,8 +2,8 @@
 
 import { toType } from "../../../protocol/command-text.ts";
 import { useOf } from "../../../protocol/layers.ts";
-import type { ImportSource, Trailer } from "../../data/export/file-link.ts";
-import type { Contents, Ending, PieceHead } from "../../data/export/format.ts";
+import type { ImportSource, Trailer } from "../../formats/export/file-link.ts";
+import type { Contents, Ending, PieceHead } from "../../formats/export/format.ts";
 import { badFile, toldOfFile } from "./file-errors.ts";
 import { LayerHashes } from "./layer-hashes.ts";
 import { PartedFile } from "./parted-file.ts";

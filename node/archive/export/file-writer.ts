@@ -5,7 +5,7 @@ import { isDeepStrictEqual } from "node:util";
 import { errnoOf } from "../../../storage/errors.ts";
 import { type Reserve, spaceAt } from "../../../storage/files/free-space.ts";
 import { SerialQueue } from "../../../storage/queues.ts";
-import type { ExportTarget } from "../../data/export/file-link.ts";
+import type { ExportTarget } from "../../formats/export/file-link.ts";
 import {
   type Contents,
   type Ending,
@@ -17,7 +17,7 @@ import {
   type Piece,
   type PieceHead,
   SYNC_BYTES,
-} from "../../data/export/format.ts";
+} from "../../formats/export/format.ts";
 import { badFile, toldOfFile } from "./file-errors.ts";
 import { PartedFile } from "./parted-file.ts";
 import { chained, type PackedPiece, packPiece, Records, type StoredRecord } from "./records.ts";

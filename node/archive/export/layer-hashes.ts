@@ -3,7 +3,7 @@
 import { createHash, type Hash } from "node:crypto";
 import type { UsedLayer } from "../../../protocol/layers.ts";
 import { BLOCK_SIZE_BYTES } from "../../../protocol/units.ts";
-import { type Contents, layersInFile, PIECE_BYTES_MAX, type PieceHead } from "../../data/export/format.ts";
+import { type Contents, layersInFile, PIECE_BYTES_MAX, type PieceHead } from "../../formats/export/format.ts";
 
 type Hashed = { layer: UsedLayer; hash: Hash; offset: number };
 

@@ -4,6 +4,7 @@ import { createHash } from "node:crypto";
 import { quietly } from "../../../protocol/errors.ts";
 import { BLOCK_SIZE_BYTES, type BlockRun, byteRangeOf } from "../../../protocol/units.ts";
 import { errnoOf } from "../../../storage/errors.ts";
+import { HAS_ZSTD, isCompressible, pack, unpack } from "../../data/transfer/packing/zstd.ts";
 import {
   blockDigests,
   type Contents,
@@ -18,8 +19,7 @@ import {
   RECORD_MARK,
   type StoredPiece,
   sizesOf,
-} from "../../data/export/format.ts";
-import { HAS_ZSTD, isCompressible, pack, unpack } from "../../data/transfer/packing/zstd.ts";
+} from "../../formats/export/format.ts";
 import { badFile } from "./file-errors.ts";
 import type { PartedFile } from "./parted-file.ts";
 import { PREAMBLE_BYTES, readPreamble, type Seal, TAG_BYTES } from "./seal.ts";

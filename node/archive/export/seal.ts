@@ -5,7 +5,7 @@
 
 import { createCipheriv, createDecipheriv, createHash, randomBytes, scrypt } from "node:crypto";
 import { crc32 } from "node:zlib";
-import { FORMAT_VERSIONS } from "../../data/export/format.ts";
+import { FORMAT_VERSIONS } from "../../formats/export/format.ts";
 
 const MAGIC = Buffer.from("SOJOURN-COURIER\n");
 const AT = { version: 16, isEncrypted: 18, cost: 19, salt: 20, check: 52, crc: 68 } as const;

@@ -10,10 +10,10 @@ import type { BlockStore } from "../../../storage/blocks/block-store.ts";
 import { ReadOnlyStore } from "../../../storage/blocks/read-only-store.ts";
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
 import { NodeError } from "../../errors/errors.ts";
+import { readImage } from "../../formats/backup/image-blocks.ts";
 import type { ServedPoint } from "../../ipc/reader-side.ts";
 import { type HostLayers, ignoreDamage } from "../domains/layers/host-layers.ts";
 import type { DiskSnapshot } from "./disk-snapshot.ts";
-import { readImage } from "./image-blocks.ts";
 import type { Reading } from "./reading.ts";
 
 type Served = NonNullable<ServedPoint["layers"]>[number];

@@ -12,6 +12,8 @@ import type { BlockStore } from "../../../storage/blocks/block-store.ts";
 import { allocatedNonZeroBlocks } from "../../../storage/blocks/digests.ts";
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
 import type { FaultPoints } from "../../errors/fault-points.ts";
+import type { ExportTarget } from "../../formats/export/file-link.ts";
+import { blockDigests, layersInFile, type PieceHead } from "../../formats/export/format.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
 import { copySnapshot } from "../snapshot/copy-snapshot.ts";
 import type { Disks } from "../snapshot/disks.ts";
@@ -19,8 +21,6 @@ import { checkerOf, type SnapshotDeps, type SnapshotFacts, type SnapshotRequest 
 import { bytesOf, digestAt, eachBlock, hasAny, noBlocksOf } from "../transfer/block-sets.ts";
 import type { Blocks } from "../transfer/copy.ts";
 import { LayerPart, layerPieces } from "./file-layers.ts";
-import type { ExportTarget } from "./file-link.ts";
-import { blockDigests, layersInFile, type PieceHead } from "./format.ts";
 
 export type ExportDeps = SnapshotDeps & {
   faults: Pick<FaultPoints, "point">;

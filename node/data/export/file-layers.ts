@@ -10,10 +10,16 @@ import { BLOCK_SIZE_BYTES, blockCountOf } from "../../../protocol/units.ts";
 import { isZero } from "../../../storage/blocks/digests.ts";
 import { piecesOf, WrongLayer } from "../../../storage/blocks/layer-file.ts";
 import { NodeError } from "../../errors/errors.ts";
+import type { ImportSource, Trailer } from "../../formats/export/file-link.ts";
+import {
+  blockDigests,
+  layersInFile,
+  PIECE_BYTES_MAX,
+  type Piece,
+  type PieceHead,
+} from "../../formats/export/format.ts";
 import type { HostLayers } from "../domains/layers/host-layers.ts";
 import { type StoredLayersDeps, storeLayer } from "../layers/stored-layers.ts";
-import type { ImportSource, Trailer } from "./file-link.ts";
-import { blockDigests, layersInFile, PIECE_BYTES_MAX, type Piece, type PieceHead } from "./format.ts";
 
 /** The part of a layer that an export file already contains: its end offset, and a hash of its pieces. */
 export class LayerPart {

@@ -5,9 +5,9 @@ import { chmod } from "node:fs/promises";
 import { createServer, type Socket } from "node:net";
 import { join } from "node:path";
 import { untilAborted } from "../../../storage/queues.ts";
+import { portOf } from "../../formats/export/file-link.ts";
 import { listening } from "../../system/listening.ts";
 import { Rpc } from "../../system/rpc.ts";
-import { portOf } from "./file-link.ts";
 
 const CONNECT_MS = 60_000;
 /**

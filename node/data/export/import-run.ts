@@ -15,14 +15,14 @@ import {
 } from "../../../protocol/limits.ts";
 import { BLOCK_SIZE_BYTES } from "../../../protocol/units.ts";
 import { digestOf } from "../../../storage/blocks/digests.ts";
+import type { ImportSource } from "../../formats/export/file-link.ts";
+import type { Contents, Ending, Piece, PieceHead } from "../../formats/export/format.ts";
 import { channelPair } from "../../transport/channel-pair.ts";
 import type { IncomingPoints } from "../replicas/incoming-points.ts";
 import { PointTalk } from "../replication/point-talk.ts";
 import { digestAt, eachBlock, hasAny, noBlocksOf, piecesOf } from "../transfer/block-sets.ts";
 import { Several } from "../transfer/several.ts";
 import { PieceCursor } from "./file-layers.ts";
-import type { ImportSource } from "./file-link.ts";
-import type { Contents, Ending, Piece, PieceHead } from "./format.ts";
 
 /**
  * The result of an import. `isWhole`: the copy now equals the file's recovery point. `writtenBytes`: the data that the

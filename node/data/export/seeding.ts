@@ -9,6 +9,8 @@ import { presentPoint } from "../../../storage/metadata/point-repository.ts";
 import type { DomainRecord } from "../../../storage/metadata/records.ts";
 import type { Exported, Imported } from "../../contract/api.ts";
 import { NodeError } from "../../errors/errors.ts";
+import type { ExportTarget, ImportSource } from "../../formats/export/file-link.ts";
+import { Contents, Ending, layersInFile } from "../../formats/export/format.ts";
 import { isOff } from "../../hypervisors/hypervisor.ts";
 import type { SeedingSide } from "../../ipc/seeding-side.ts";
 import type { DataDeps } from "../deps.ts";
@@ -23,9 +25,7 @@ import { runningDisks, type StoppedDeps, type StoppedOptions, stoppedDisks } fro
 import type { ReceptionRoom } from "../transfer/reception-room.ts";
 import { type ExportDeps, ExportRun } from "./export-run.ts";
 import { importLayers, type PieceCursor } from "./file-layers.ts";
-import type { ExportTarget, ImportSource } from "./file-link.ts";
 import { FileSocket } from "./file-socket.ts";
-import { Contents, Ending, layersInFile } from "./format.ts";
 import { importFile } from "./import-run.ts";
 
 export type SeedingDeps = ExportDeps &

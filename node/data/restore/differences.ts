@@ -4,7 +4,7 @@ import { setImmediate } from "node:timers/promises";
 import { BLOCK_SIZE_BYTES } from "../../../protocol/units.ts";
 import type { BlockStore } from "../../../storage/blocks/block-store.ts";
 import { readAround } from "../../../storage/blocks/unreadable.ts";
-import { contentsOf, differingParts } from "../backup/image-blocks.ts";
+import { contentsOf, differingParts } from "../../formats/backup/image-blocks.ts";
 import { PIECE_BYTES, piecesWithData, rangeOfPiece, WINDOW_PIECES } from "./restore-source.ts";
 
 /**

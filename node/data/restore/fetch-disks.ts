@@ -11,11 +11,11 @@ import { type Reserve, SpaceMeter, spaceAt } from "../../../storage/files/free-s
 import { allocateInFull } from "../../../storage/files/full-allocation.ts";
 import { isMissing } from "../../../storage/files/missing.ts";
 import { sizeOfPath } from "../../../storage/files/path-size.ts";
+import { contentsOf, createImage, type TakeSpace, writeSparse } from "../../formats/backup/image-blocks.ts";
 import { type CloseLater, closing } from "../../system/closing.ts";
 import { qemuImg } from "../../system/run.ts";
 import { formatSize } from "../../system/sizes.ts";
 import { openCopy } from "../attachment/copy-attachment.ts";
-import { contentsOf, createImage, type TakeSpace, writeSparse } from "../backup/image-blocks.ts";
 import { qcow2SizeOf } from "../domains/disks/qcow2-vbds.ts";
 import { type StoredLayersDeps, storeLayer } from "../layers/stored-layers.ts";
 import type { Plan, PlannedDisk } from "./restore-plan.ts";

@@ -22,10 +22,16 @@ import type { DomainRecord, VbdRecord } from "../../../storage/metadata/records.
 import { sumsOf } from "../../../storage/sums/block-sum.ts";
 import { SumFile } from "../../../storage/sums/sum-file.ts";
 import type { HostPaths } from "../../config/host-paths.ts";
+import {
+  type BackupList,
+  type FileSums,
+  readList,
+  stampOf,
+  writeList,
+} from "../../formats/backup/backup-list.ts";
+import { sumFilesOf } from "../../formats/backup/folder-files.ts";
+import type { TakeSpace } from "../../formats/backup/image-blocks.ts";
 import { copyToFile } from "../attachment/copy-file.ts";
-import { type BackupList, type FileSums, readList, stampOf, writeList } from "../backup/backup-list.ts";
-import { sumFilesOf } from "../backup/folder-files.ts";
-import type { TakeSpace } from "../backup/image-blocks.ts";
 import type { LeftOverItem } from "../domains/copies/left-over-items.ts";
 import type { PurgeDeps } from "../domains/copies/purge.ts";
 import type { Gate } from "../domains/disks/gate/gate.ts";

@@ -11,8 +11,8 @@ import type { BlockStore } from "../../../storage/blocks/block-store.ts";
 import { isZero } from "../../../storage/blocks/digests.ts";
 import type { ByteRange } from "../../../storage/blocks/fd-block-store.ts";
 import { pieceDigests } from "../../../storage/blocks/hashing.ts";
+import { contentsOf, dataPieces } from "../../formats/backup/image-blocks.ts";
 import type { RestoredState } from "../../ipc/restore-side.ts";
-import { contentsOf, dataPieces } from "../backup/image-blocks.ts";
 
 export const PIECE_BYTES = 1 << 20;
 /** One call of `pieces` covers this many pieces. */

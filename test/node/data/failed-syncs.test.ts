@@ -8,7 +8,7 @@ import { afterEach, beforeEach, describe, expect, onTestFinished, test } from "v
 import { FileReader } from "../../../node/archive/export/file-reader.ts";
 import { FileWriter } from "../../../node/archive/export/file-writer.ts";
 import { identified } from "../../../node/data/domains/disks/vbd-identity.ts";
-import type { Contents } from "../../../node/data/export/format.ts";
+import type { Contents } from "../../../node/formats/export/format.ts";
 import type { Layer } from "../../../protocol/layers.ts";
 import { BLOCK_SIZE_BYTES } from "../../../protocol/units.ts";
 import { LayerWriter } from "../../../storage/blocks/layer-file.ts";

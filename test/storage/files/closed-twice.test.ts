@@ -4,7 +4,7 @@ import { closeSync, fstatSync, mkdtempSync, openSync, rmSync, writeFileSync } fr
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { afterAll, expect, test } from "vitest";
-import { Changes, ChangesWriter } from "../../../node/data/backup/changes-file.ts";
+import { Changes, ChangesWriter } from "../../../node/formats/backup/changes-file.ts";
 import { HeldFile } from "../../../storage/files/held-file.ts";
 import { SumReader } from "../../../storage/sums/sum-reader.ts";
 

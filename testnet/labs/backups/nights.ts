@@ -11,7 +11,7 @@ import { Command } from "commander";
 import { reportOn } from "../../../node/archive/backup/folder-report.ts";
 import { openFolder } from "../../../node/archive/backup/folder-source.ts";
 import { integer } from "../../../node/cli/arguments.ts";
-import { contentsOf } from "../../../node/data/backup/image-blocks.ts";
+import { contentsOf } from "../../../node/formats/backup/image-blocks.ts";
 import { closing } from "../../../node/system/closing.ts";
 import { DAY_MS } from "../../../protocol/backup-schedule.ts";
 import { messageOf } from "../../../protocol/errors.ts";

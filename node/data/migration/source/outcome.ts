@@ -5,7 +5,7 @@
 
 import type { HopReport } from "../../../contract/api.ts";
 import { NodeError } from "../../../errors/errors.ts";
-import { type TooBusy, tooBusyRemedy } from "./too-busy.ts";
+import { type TooBusy, tooBusyRemedy } from "./memory/too-busy.ts";
 
 export type Outcome =
   | { kind: "completed"; report: HopReport; whyGuestLost?: string | undefined }

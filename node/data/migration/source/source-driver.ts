@@ -42,7 +42,7 @@ import { DamagedBlocks } from "./damaged-blocks.ts";
 import { DestinationLink } from "./destination-link.ts";
 import { DiskRounds } from "./disk-rounds.ts";
 import { LastWrites } from "./last-writes.ts";
-import { MemoryCopy } from "./memory-copy.ts";
+import { MemoryCopy } from "./memory/memory-copy.ts";
 import { Offers } from "./offers.ts";
 import { PushWindow } from "./push-window.ts";
 import type { Refusal } from "./refusal.ts";

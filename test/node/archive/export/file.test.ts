@@ -20,7 +20,7 @@ import { crc32 } from "node:zlib";
 import { afterEach, beforeEach, expect, test } from "vitest";
 import { FileReader } from "../../../../node/archive/export/file-reader.ts";
 import { FileWriter, type WriterOptions } from "../../../../node/archive/export/file-writer.ts";
-import { type Contents, PIECES_MAX, type Piece } from "../../../../node/data/export/format.ts";
+import { type Contents, PIECES_MAX, type Piece } from "../../../../node/formats/export/format.ts";
 
 const BLOCKS = 3 * PIECES_MAX;
 /** The last block is short. */

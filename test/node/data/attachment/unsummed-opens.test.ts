@@ -1,5 +1,6 @@
 /** A replica is written through `openSummed`, and read through `PinnedPoint.open`. This lists all other ways to a disk. */
 
+import { join } from "node:path";
 import { expect, test } from "vitest";
 import { sources } from "../../../sources.ts";
 
@@ -9,7 +10,7 @@ const WITHOUT_SUMS: Record<string, readonly string[]> = {
     "replicas/point-pins",
     "migration/destination/incoming-domain",
   ],
-  "their callers keep the sums": ["attachment/copy-file", "backup/image-blocks"],
+  "their callers keep the sums": ["attachment/copy-file", "../formats/backup/image-blocks"],
   "a mend writes only bytes that match": ["check/own-writes"],
   "they hand on no contents": ["plan/vbd-maps", "plan/vbd-plans"],
   "a live disk, whose dirty log masks its sums": [
@@ -25,11 +26,13 @@ const WITHOUT_SUMS: Record<string, readonly string[]> = {
 };
 
 test("the data process opens a disk without its sums only for a listed reason", () => {
-  const allowed = Object.values(WITHOUT_SUMS).flatMap((names) => names.map((name) => `node/data/${name}.ts`));
+  const allowed = Object.values(WITHOUT_SUMS).flatMap((names) =>
+    names.map((name) => join("node/data", `${name}.ts`)),
+  );
   const opening = sources()
     .filter(
       ({ path, text }) =>
-        path.startsWith("node/data/") &&
+        /^node\/(?:data|formats)\//.test(path) &&
         /(?:open(?:Copy|Writable|Ungated)|(?:CopyAttachment|Store)\.(?:open|overwriting))\(/.test(text),
     )
     .map(({ path }) => path);

@@ -7,10 +7,10 @@ import { laterStates } from "../../../../node/api/replication/later-states.ts";
 import { FileReader } from "../../../../node/archive/export/file-reader.ts";
 import { FileWriter } from "../../../../node/archive/export/file-writer.ts";
 import { type ExportDeps, ExportRun } from "../../../../node/data/export/export-run.ts";
-import { type ImportSource, offerFile } from "../../../../node/data/export/file-link.ts";
 import { importFile } from "../../../../node/data/export/import-run.ts";
 import { KeptPoints } from "../../../../node/data/replicas/kept-points.ts";
 import { stoppedDisks } from "../../../../node/data/snapshot/disks.ts";
+import { type ImportSource, offerFile } from "../../../../node/formats/export/file-link.ts";
 import { CheckedHosts } from "../check/checked-hosts.ts";
 import { ID, TwoHosts } from "../replication/two-hosts.ts";
 

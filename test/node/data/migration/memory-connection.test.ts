@@ -1,7 +1,7 @@
 import { expect, it } from "vitest";
 import type { DestinationLink } from "../../../../node/data/migration/source/destination-link.ts";
-import { MemoryDial } from "../../../../node/data/migration/source/memory-connection.ts";
-import { MemoryCopy } from "../../../../node/data/migration/source/memory-copy.ts";
+import { MemoryDial } from "../../../../node/data/migration/source/memory/memory-connection.ts";
+import { MemoryCopy } from "../../../../node/data/migration/source/memory/memory-copy.ts";
 import type { SourceRun } from "../../../../node/data/migration/source/source-deps.ts";
 import type { Connection } from "../../../../node/transport/network.ts";
 import type { SourceState } from "../../../../protocol/source.ts";

@@ -1,6 +1,6 @@
 import { describe, expect, it, onTestFinished, vi } from "vitest";
 import { IncomingStream } from "../../../../node/data/migration/destination/incoming-stream.ts";
-import { MemoryRelay } from "../../../../node/data/migration/source/memory-relay.ts";
+import { MemoryRelay } from "../../../../node/data/migration/source/memory/memory-relay.ts";
 import { codec } from "../../../../node/data/transfer/codec.ts";
 import { RateLimiter } from "../../../../node/data/transfer/rate-limiter.ts";
 import type { IncomingMemory, OutgoingMemory } from "../../../../node/hypervisors/hypervisor.ts";

@@ -4,7 +4,7 @@ import { describe, expect, it } from "vitest";
 import { withChangesApplied } from "../../../../node/data/migration/destination/received-pages.ts";
 import { agreedBanks, banksFor, PageCache } from "../../../../node/data/migration/page-cache.ts";
 import type { PackFrame } from "../../../../node/data/migration/session.ts";
-import { SentPages } from "../../../../node/data/migration/source/sent-pages.ts";
+import { SentPages } from "../../../../node/data/migration/source/memory/sent-pages.ts";
 import { codec } from "../../../../node/data/transfer/codec.ts";
 import { presentAbilities } from "../../../../node/data/transfer/packing/packer.ts";
 import type { ExtentFinder } from "../../../../node/hypervisors/memory-extents.ts";

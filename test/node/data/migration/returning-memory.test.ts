@@ -15,9 +15,9 @@ import { KeptPages } from "../../../../node/data/migration/destination/kept-page
 import { KeptReader } from "../../../../node/data/migration/destination/kept-reader.ts";
 import { KeptWindow } from "../../../../node/data/migration/destination/kept-window.ts";
 import { nativeTagger, portableTagger } from "../../../../node/data/migration/page-tag.ts";
-import { KeptTags } from "../../../../node/data/migration/source/kept-tags.ts";
-import { MemoryPages } from "../../../../node/data/migration/source/memory-pages.ts";
-import { MemoryRelay } from "../../../../node/data/migration/source/memory-relay.ts";
+import { KeptTags } from "../../../../node/data/migration/source/memory/kept-tags.ts";
+import { MemoryPages } from "../../../../node/data/migration/source/memory/memory-pages.ts";
+import { MemoryRelay } from "../../../../node/data/migration/source/memory/memory-relay.ts";
 import { codec } from "../../../../node/data/transfer/codec.ts";
 import { hasProvedFast } from "../../../../node/data/transfer/slow-link.ts";
 import { frameHead } from "../../../../node/hypervisors/stream-frames.ts";

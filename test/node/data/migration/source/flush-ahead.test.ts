@@ -1,5 +1,5 @@
 import { expect, it, vi } from "vitest";
-import { FlushAhead } from "../../../../../node/data/migration/source/memory-copy.ts";
+import { FlushAhead } from "../../../../../node/data/migration/source/memory/memory-copy.ts";
 
 const never = new AbortController().signal;
 

@@ -1,5 +1,5 @@
 import { expect, it } from "vitest";
-import { PreFreeze } from "../../../../../node/data/migration/source/memory-copy.ts";
+import { PreFreeze } from "../../../../../node/data/migration/source/memory/memory-copy.ts";
 
 it("the pre-freeze hook runs once, when little is left, and the freeze waits until it is done", async () => {
   const hook = Promise.withResolvers<void>();

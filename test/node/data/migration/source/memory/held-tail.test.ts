@@ -3,9 +3,9 @@
 import { PassThrough } from "node:stream";
 import { setImmediate } from "node:timers/promises";
 import { expect, test } from "vitest";
-import { HeldTail } from "../../../../../node/data/migration/source/held-tail.ts";
-import type { OutgoingMemory } from "../../../../../node/hypervisors/hypervisor.ts";
-import { frameHead } from "../../../../../node/hypervisors/stream-frames.ts";
+import { HeldTail } from "../../../../../../node/data/migration/source/memory/held-tail.ts";
+import type { OutgoingMemory } from "../../../../../../node/hypervisors/hypervisor.ts";
+import { frameHead } from "../../../../../../node/hypervisors/stream-frames.ts";
 
 const data = (text: string): Buffer => Buffer.concat([frameHead("data", text.length), Buffer.from(text)]);
 const [WHOLE, AGAIN] = [frameHead("whole"), frameHead("again")];

@@ -7,7 +7,7 @@
  * new session.
  */
 
-import { formatSize } from "../../../system/sizes.ts";
+import { formatSize } from "../../../../system/sizes.ts";
 import type { MemoryRelay } from "./memory-relay.ts";
 
 /** After this many attempts in a row in which the destination was not prepared in time, the migration fails. */

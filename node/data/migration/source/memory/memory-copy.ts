@@ -3,26 +3,27 @@
  * stream; the guest runs on meanwhile, and the hypervisor sends again what the guest changes.
  */
 
-import { messageOf, toError } from "../../../../protocol/errors.ts";
-import { MEMORY_CHUNK_SIZE_MAX } from "../../../../protocol/limits.ts";
-import type { DestinationMessage } from "../../../../protocol/messages.ts";
-import { type PauseRules, pauseRulesOf } from "../../../../protocol/pause-policy.ts";
-import { isBeforeHandover, type SourceState } from "../../../../protocol/source.ts";
-import { unpacked } from "../../../../protocol/travelling-state.ts";
-import { untilAborted } from "../../../../storage/queues.ts";
-import type { HopReport, Progress } from "../../../contract/api.ts";
-import type { OutgoingMemory } from "../../../hypervisors/hypervisor.ts";
-import type { Connection } from "../../../transport/network.ts";
-import type { MemoryFile } from "../../domains/copies/kept-memory.ts";
-import { framesAhead, type Link } from "../../transfer/packing/level.ts";
-import { hasMemoryForLong } from "../../transfer/packing/zstd-stream.ts";
-import { hasProvedFast, isFasterThanTagging, isSlow, paceFrom } from "../../transfer/slow-link.ts";
-import { wait } from "../../transfer/stall-watch.ts";
-import { agreedBanks, BANK_BYTES, banksFor } from "../page-cache.ts";
-import { rehearseHandover } from "../rehearsal.ts";
-import type { Session } from "../session.ts";
+import { messageOf, toError } from "../../../../../protocol/errors.ts";
+import { MEMORY_CHUNK_SIZE_MAX } from "../../../../../protocol/limits.ts";
+import type { DestinationMessage } from "../../../../../protocol/messages.ts";
+import { type PauseRules, pauseRulesOf } from "../../../../../protocol/pause-policy.ts";
+import { isBeforeHandover, type SourceState } from "../../../../../protocol/source.ts";
+import { unpacked } from "../../../../../protocol/travelling-state.ts";
+import { untilAborted } from "../../../../../storage/queues.ts";
+import type { HopReport, Progress } from "../../../../contract/api.ts";
+import type { OutgoingMemory } from "../../../../hypervisors/hypervisor.ts";
+import type { Connection } from "../../../../transport/network.ts";
+import type { MemoryFile } from "../../../domains/copies/kept-memory.ts";
+import { framesAhead, type Link } from "../../../transfer/packing/level.ts";
+import { hasMemoryForLong } from "../../../transfer/packing/zstd-stream.ts";
+import { hasProvedFast, isFasterThanTagging, isSlow, paceFrom } from "../../../transfer/slow-link.ts";
+import { wait } from "../../../transfer/stall-watch.ts";
+import { agreedBanks, BANK_BYTES, banksFor } from "../../page-cache.ts";
+import { rehearseHandover } from "../../rehearsal.ts";
+import type { Session } from "../../session.ts";
+import type { DestinationLink } from "../destination-link.ts";
+import type { SourceRun } from "../source-deps.ts";
 import { ChangesChoice } from "./changes-choice.ts";
-import type { DestinationLink } from "./destination-link.ts";
 import { FreezeJudge } from "./freeze-judge.ts";
 import { GuestPause } from "./guest-pause.ts";
 import { HeldTail } from "./held-tail.ts";
@@ -33,7 +34,6 @@ import { MemoryPages } from "./memory-pages.ts";
 import { MemoryRelay } from "./memory-relay.ts";
 import { NoMemory } from "./no-memory.ts";
 import { Slowdown } from "./slowdown.ts";
-import type { SourceRun } from "./source-deps.ts";
 import { Standstill } from "./standstill.ts";
 import { type TooBusy, tooBusyReason } from "./too-busy.ts";
 

@@ -1,12 +1,12 @@
 import { randomFillSync } from "node:crypto";
 import { Readable } from "node:stream";
 import { expect, test, vi } from "vitest";
-import { MemoryRelay } from "../../../../../node/data/migration/source/memory-relay.ts";
-import { RateLimiter } from "../../../../../node/data/transfer/rate-limiter.ts";
-import type { OutgoingMemory } from "../../../../../node/hypervisors/hypervisor.ts";
-import { systemClock } from "../../../../../node/system/clock.ts";
-import { channelPair } from "../../../../../node/transport/channel-pair.ts";
-import { takeBuffer } from "../../../../../storage/blocks/bulk-buffers.ts";
+import { MemoryRelay } from "../../../../../../node/data/migration/source/memory/memory-relay.ts";
+import { RateLimiter } from "../../../../../../node/data/transfer/rate-limiter.ts";
+import type { OutgoingMemory } from "../../../../../../node/hypervisors/hypervisor.ts";
+import { systemClock } from "../../../../../../node/system/clock.ts";
+import { channelPair } from "../../../../../../node/transport/channel-pair.ts";
+import { takeBuffer } from "../../../../../../storage/blocks/bulk-buffers.ts";
 
 const MIB = 1 << 20;
 

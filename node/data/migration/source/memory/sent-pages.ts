@@ -7,12 +7,12 @@
  * those in it stay; dropping the oldest would drop each page just before it is sent again.
  */
 
-import { BANK_PAGES } from "../../../../protocol/limits.ts";
-import type { CachedPage, SourceMessage } from "../../../../protocol/messages.ts";
-import { writeChanges } from "../../../../protocol/page-changes.ts";
-import { BLOCK_SIZE_BYTES as PAGE_BYTES } from "../../../../protocol/units.ts";
-import { digestOf } from "../../../../storage/blocks/digests.ts";
-import { PageCache } from "../page-cache.ts";
+import { BANK_PAGES } from "../../../../../protocol/limits.ts";
+import type { CachedPage, SourceMessage } from "../../../../../protocol/messages.ts";
+import { writeChanges } from "../../../../../protocol/page-changes.ts";
+import { BLOCK_SIZE_BYTES as PAGE_BYTES } from "../../../../../protocol/units.ts";
+import { digestOf } from "../../../../../storage/blocks/digests.ts";
+import { PageCache } from "../../page-cache.ts";
 
 /** A whole page in the stream. `number`: its address, in pages. `pass` counts the passes over the memory, from 0. */
 export type StreamPage = { offset: number; number: number; pass: number };

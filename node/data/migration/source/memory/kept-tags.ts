@@ -4,9 +4,9 @@
  */
 
 import { randomBytes } from "node:crypto";
-import { PAGE_TAG_SIZE_BYTES, TAGGED_PAGES_MAX } from "../../../../protocol/limits.ts";
-import type { DestinationMessage, SourceMessage } from "../../../../protocol/messages.ts";
-import { type Tagger, taggerFor } from "../page-tag.ts";
+import { PAGE_TAG_SIZE_BYTES, TAGGED_PAGES_MAX } from "../../../../../protocol/limits.ts";
+import type { DestinationMessage, SourceMessage } from "../../../../../protocol/messages.ts";
+import { type Tagger, taggerFor } from "../../page-tag.ts";
 
 type PageTags = Extract<DestinationMessage, { type: "page-tags" }>;
 

@@ -7,9 +7,9 @@
  *   `ended` is called, when the destination has the blocks that QEMU reads first.
  */
 
-import type { OutgoingMemory, PauseLimit } from "../../../hypervisors/hypervisor.ts";
-import type { ExtentFinder } from "../../../hypervisors/memory-extents.ts";
-import { frameHead } from "../../../hypervisors/stream-frames.ts";
+import type { OutgoingMemory, PauseLimit } from "../../../../hypervisors/hypervisor.ts";
+import type { ExtentFinder } from "../../../../hypervisors/memory-extents.ts";
+import { frameHead } from "../../../../hypervisors/stream-frames.ts";
 
 const WHOLE = frameHead("whole");
 const AGAIN = frameHead("again");

@@ -1,9 +1,9 @@
 /** The connection that carries the VM's memory, beside the one with the migration's messages. */
 
-import { MEMORY_PROTOCOL } from "../../../../protocol/limits.ts";
-import type { SourceMessage } from "../../../../protocol/messages.ts";
-import type { Channel, Connection, Pace } from "../../../transport/network.ts";
-import { codec } from "../../transfer/codec.ts";
+import { MEMORY_PROTOCOL } from "../../../../../protocol/limits.ts";
+import type { SourceMessage } from "../../../../../protocol/messages.ts";
+import type { Channel, Connection, Pace } from "../../../../transport/network.ts";
+import { codec } from "../../../transfer/codec.ts";
 
 /** Connects to the destination before the connection is needed. */
 export class MemoryDial {

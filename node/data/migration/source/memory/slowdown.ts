@@ -1,8 +1,8 @@
 /** Slows one migration's guest by a cap on its vCPUs, in steps, and measures how far and for how long. */
 
-import type { CpuCap } from "../../../hypervisors/hypervisor.ts";
-import type { Log } from "../../../system/log.ts";
-import { reasonOf } from "../session.ts";
+import type { CpuCap } from "../../../../hypervisors/hypervisor.ts";
+import type { Log } from "../../../../system/log.ts";
+import { reasonOf } from "../../session.ts";
 
 export type SlowdownDeps = {
   domain: string;

@@ -3,8 +3,8 @@
  * steps as a running one, with the same records and promises.
  */
 
-import type { OutgoingMemory } from "../../../hypervisors/hypervisor.ts";
-import type { Resting } from "./source-deps.ts";
+import type { OutgoingMemory } from "../../../../hypervisors/hypervisor.ts";
+import type { Resting } from "../source-deps.ts";
 
 /** An empty pass is reported at this interval, because the migration freezes a VM only after a pass. */
 const PASS_EVERY_MS = 50;

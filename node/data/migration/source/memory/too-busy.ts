@@ -1,7 +1,7 @@
 /** Explains why a guest that writes too much memory stays where it is, and what would let it move. */
 
-import { toType } from "../../../../protocol/command-text.ts";
-import type { PauseRules } from "../../../../protocol/pause-policy.ts";
+import { toType } from "../../../../../protocol/command-text.ts";
+import type { PauseRules } from "../../../../../protocol/pause-policy.ts";
 import type { Slowdown } from "./slowdown.ts";
 
 export type TooBusy = {

@@ -4,14 +4,14 @@
  */
 
 import { expect, it } from "vitest";
-import type { DestinationLink } from "../../../../../node/data/migration/source/destination-link.ts";
-import { MemoryCopy } from "../../../../../node/data/migration/source/memory-copy.ts";
-import type { SourceRun } from "../../../../../node/data/migration/source/source-deps.ts";
-import { RateLimiter } from "../../../../../node/data/transfer/rate-limiter.ts";
-import type { Channel } from "../../../../../node/transport/network.ts";
-import { MEMORY_PROTOCOL } from "../../../../../protocol/limits.ts";
-import { type Frame, SPARSE } from "../../../../../protocol/wire.ts";
-import { MemoryHub } from "../../../transport/memory-network.ts";
+import type { DestinationLink } from "../../../../../../node/data/migration/source/destination-link.ts";
+import { MemoryCopy } from "../../../../../../node/data/migration/source/memory/memory-copy.ts";
+import type { SourceRun } from "../../../../../../node/data/migration/source/source-deps.ts";
+import { RateLimiter } from "../../../../../../node/data/transfer/rate-limiter.ts";
+import type { Channel } from "../../../../../../node/transport/network.ts";
+import { MEMORY_PROTOCOL } from "../../../../../../protocol/limits.ts";
+import { type Frame, SPARSE } from "../../../../../../protocol/wire.ts";
+import { MemoryHub } from "../../../../transport/memory-network.ts";
 
 const FAST = 2e9;
 const SLOW = 2e6;

@@ -3,9 +3,9 @@
  * and a digest of every message, also while the guest is frozen. So it is only worth it on a link that is really slow.
  */
 
-import type { Pace } from "../../../transport/network.ts";
-import type { RateLimiter } from "../../transfer/rate-limiter.ts";
-import { isSlow, isSlowerThanComparing } from "../../transfer/slow-link.ts";
+import type { Pace } from "../../../../transport/network.ts";
+import type { RateLimiter } from "../../../transfer/rate-limiter.ts";
+import { isSlow, isSlowerThanComparing } from "../../../transfer/slow-link.ts";
 
 /** On a fast link, page caching starts only after this much memory was resent. Most guests never need it. */
 const BUSY_RESENT_BYTES = 32 << 20;

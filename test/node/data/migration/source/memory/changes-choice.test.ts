@@ -1,8 +1,8 @@
 /** Tests on which links the memory stream sends the changes of pages. */
 
 import { expect, test } from "vitest";
-import { ChangesChoice } from "../../../../../node/data/migration/source/changes-choice.ts";
-import { coreSlowness } from "../../../../../node/system/core-speed.ts";
+import { ChangesChoice } from "../../../../../../node/data/migration/source/memory/changes-choice.ts";
+import { coreSlowness } from "../../../../../../node/system/core-speed.ts";
 
 const FAST = 2e9;
 const SLOW = 2e5;

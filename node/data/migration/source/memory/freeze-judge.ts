@@ -14,10 +14,10 @@ import {
   STUCK_ROUNDS_MAX,
   STUCK_SHRINK,
   slowingFactor,
-} from "../../../../protocol/pause-policy.ts";
-import type { Progress } from "../../../contract/api.ts";
-import type { MemoryPass } from "../../../hypervisors/memory-passes.ts";
-import type { Log } from "../../../system/log.ts";
+} from "../../../../../protocol/pause-policy.ts";
+import type { Progress } from "../../../../contract/api.ts";
+import type { MemoryPass } from "../../../../hypervisors/memory-passes.ts";
+import type { Log } from "../../../../system/log.ts";
 import type { MemoryGauge, StreamOffsets } from "./memory-gauge.ts";
 import type { Slowdown } from "./slowdown.ts";
 

@@ -4,18 +4,18 @@
  * waits; the guest runs on.
  */
 
-import { LONG_CHUNK_SIZE_MAX, MEMORY_CHUNK_SIZE_MAX } from "../../../../protocol/limits.ts";
-import type { Frame } from "../../../../protocol/wire.ts";
-import { hold, recycle, takeBuffer } from "../../../../storage/blocks/bulk-buffers.ts";
-import type { OutgoingMemory } from "../../../hypervisors/hypervisor.ts";
-import type { Channel } from "../../../transport/network.ts";
-import { codec } from "../../transfer/codec.ts";
-import { FrameQueue } from "../../transfer/frame-queue.ts";
-import { lengthOf } from "../../transfer/outbox.ts";
-import { PackingStream } from "../../transfer/packing/zstd-stream.ts";
-import type { RateLimiter } from "../../transfer/rate-limiter.ts";
-import { wait } from "../../transfer/stall-watch.ts";
-import type { PackFrame } from "../session.ts";
+import { LONG_CHUNK_SIZE_MAX, MEMORY_CHUNK_SIZE_MAX } from "../../../../../protocol/limits.ts";
+import type { Frame } from "../../../../../protocol/wire.ts";
+import { hold, recycle, takeBuffer } from "../../../../../storage/blocks/bulk-buffers.ts";
+import type { OutgoingMemory } from "../../../../hypervisors/hypervisor.ts";
+import type { Channel } from "../../../../transport/network.ts";
+import { codec } from "../../../transfer/codec.ts";
+import { FrameQueue } from "../../../transfer/frame-queue.ts";
+import { lengthOf } from "../../../transfer/outbox.ts";
+import { PackingStream } from "../../../transfer/packing/zstd-stream.ts";
+import type { RateLimiter } from "../../../transfer/rate-limiter.ts";
+import { wait } from "../../../transfer/stall-watch.ts";
+import type { PackFrame } from "../../session.ts";
 import type { MemoryPages } from "./memory-pages.ts";
 
 /**

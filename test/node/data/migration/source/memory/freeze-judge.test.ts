@@ -1,12 +1,12 @@
 /** Plays migrations in simulated time: a guest, a link, and a hypervisor that makes pass after pass. */
 
 import { describe, expect, it } from "vitest";
-import { FreezeJudge } from "../../../../../node/data/migration/source/freeze-judge.ts";
-import { MemoryGauge } from "../../../../../node/data/migration/source/memory-gauge.ts";
-import { Slowdown } from "../../../../../node/data/migration/source/slowdown.ts";
-import type { CpuCap } from "../../../../../node/hypervisors/hypervisor.ts";
-import { NO_LOG } from "../../../../../node/system/log.ts";
-import { type PauseSettings, pauseRulesOf } from "../../../../../protocol/pause-policy.ts";
+import { FreezeJudge } from "../../../../../../node/data/migration/source/memory/freeze-judge.ts";
+import { MemoryGauge } from "../../../../../../node/data/migration/source/memory/memory-gauge.ts";
+import { Slowdown } from "../../../../../../node/data/migration/source/memory/slowdown.ts";
+import type { CpuCap } from "../../../../../../node/hypervisors/hypervisor.ts";
+import { NO_LOG } from "../../../../../../node/system/log.ts";
+import { type PauseSettings, pauseRulesOf } from "../../../../../../protocol/pause-policy.ts";
 
 const MIB = 1 << 20;
 const STEP_MS = 10;

@@ -1,5 +1,5 @@
 import { afterEach, beforeEach, describe, expect, it, vi } from "vitest";
-import { Standstill } from "../../../../../node/data/migration/source/standstill.ts";
+import { Standstill } from "../../../../../../node/data/migration/source/memory/standstill.ts";
 
 describe("if a frozen guest stands still for too long", () => {
   let said: string[];

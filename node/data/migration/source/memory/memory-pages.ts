@@ -3,12 +3,12 @@
  * sends only the changes of pages that were sent before, and keeps the memory here for the VM's return.
  */
 
-import { BANK_PAGES } from "../../../../protocol/limits.ts";
-import type { KeptPage, SourceMessage } from "../../../../protocol/messages.ts";
-import { BLOCK_SIZE_BYTES as PAGE_BYTES } from "../../../../protocol/units.ts";
-import { crc32 } from "../../../../storage/sums/block-sum.ts";
-import type { ExtentFinder, MemoryExtent } from "../../../hypervisors/memory-extents.ts";
-import type { MemoryFile } from "../../domains/copies/kept-memory.ts";
+import { BANK_PAGES } from "../../../../../protocol/limits.ts";
+import type { KeptPage, SourceMessage } from "../../../../../protocol/messages.ts";
+import { BLOCK_SIZE_BYTES as PAGE_BYTES } from "../../../../../protocol/units.ts";
+import { crc32 } from "../../../../../storage/sums/block-sum.ts";
+import type { ExtentFinder, MemoryExtent } from "../../../../hypervisors/memory-extents.ts";
+import type { MemoryFile } from "../../../domains/copies/kept-memory.ts";
 import type { KeptTags } from "./kept-tags.ts";
 import { SentPages, type StreamPage } from "./sent-pages.ts";
 

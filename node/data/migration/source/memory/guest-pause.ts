@@ -3,10 +3,10 @@
  * leaves it as the operator has left it.
  */
 
-import type { DestinationMessage } from "../../../../protocol/messages.ts";
-import type { OutgoingMemory } from "../../../hypervisors/hypervisor.ts";
-import type { Session } from "../session.ts";
-import type { SourceRun } from "./source-deps.ts";
+import type { DestinationMessage } from "../../../../../protocol/messages.ts";
+import type { OutgoingMemory } from "../../../../hypervisors/hypervisor.ts";
+import type { Session } from "../../session.ts";
+import type { SourceRun } from "../source-deps.ts";
 
 export class GuestPause {
   readonly #run: SourceRun;
