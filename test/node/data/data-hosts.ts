@@ -225,13 +225,14 @@ export class RunningHost {
   async backUp(
     id: string,
     path = join(this.#hosts.folder, "backup"),
+    { readsAll = false } = {},
   ): Promise<Backup & { folder: string; readBytes: number }> {
     const folder = await BackupFolder.open(path);
     const { backups } = this.service;
     const request = { id: randomUUID(), domain: id };
     try {
       await folder.scrub({ isWhole: false, nowMs: Date.now() });
-      const { base } = folder;
+      const base = readsAll ? undefined : folder.base;
       const since = base && { since: base.point, sinceAtMs: Date.parse(base.takenAt) };
       const doubted = (await this.service.checks.doubted(id))?.blocks;
       const backup = {

@@ -54,7 +54,7 @@ test.each([false, true])(
   async (isOff) => {
     const { beta, id, folder, backup, isDoubtedOn } = await start({ hasCopy: false, isOff });
     const newer = join(folder, "newer");
-    await beta.backUp(id, backup);
+    await beta.backUp(id, backup, { readsAll: true });
     expect(bytesIn(imageIn(backup))).toEqual([WRITTEN, SOUND]);
     expect([(await reportOn(backup)).ok, await isDoubtedOn(beta)]).toEqual([true, true]);
     await beta.backUp(id, newer);
@@ -138,7 +138,7 @@ test("a new replica hears of the doubt before its point is complete", async () =
 test("more damage than can be in doubt fails a backup, until it is accepted", async () => {
   const { beta, id, path, backup } = await start({ hasCopy: false, count: BLOCK + DOUBTS_MAX + 1 });
   writeSilently(path, OFFSET, Buffer.alloc((DOUBTS_MAX + 1) * BLOCK_SIZE_BYTES, DAMAGED));
-  await expect(beta.backUp(id, backup)).rejects.toThrow();
+  await expect(beta.backUp(id, backup, { readsAll: true })).rejects.toThrow();
   expect(imageIn(backup).includes(DAMAGED)).toBe(false);
   await beta.check(id);
   await beta.service.checks.resolve(id, "accept");
