@@ -19,7 +19,12 @@ export function afterBackupHandler(deps: ApiDeps, places: BackupPlaces): ApiHand
     if (!(await hookExists(path))) return {};
     const told = { hook: HOOK, domain, name, folder, ...facts.states.at(-1) };
     const env = { SOJOURN_VM: name, SOJOURN_FOLDER: folder };
-    const { reason, output } = await runHook(path, told, { timeoutMs: HOOK_TIMEOUT_MS, env, signal });
+    const { reason, output } = await runHook(path, told, {
+      timeoutMs: HOOK_TIMEOUT_MS,
+      env,
+      signal,
+      closesDescriptors: true,
+    });
     deps.log[reason === undefined ? "info" : "error"](`hook ${reason === undefined ? "done" : "failed"}`, {
       hook: HOOK,
       domain,

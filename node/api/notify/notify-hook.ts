@@ -37,7 +37,12 @@ export class NotifyHook {
     const remedy = notification.event === "appeared" ? (notification.entry.remedy ?? "") : "";
     const facts = { hook: "notify", ...notification, text, hostName, at: new Date().toISOString() };
     const env = { SOJOURN_EVENT: notification.event, SOJOURN_TEXT: text, SOJOURN_REMEDY: printable(remedy) };
-    const { reason, output } = await runHook(this.path, facts, { timeoutMs, env, signal });
+    const { reason, output } = await runHook(this.path, facts, {
+      timeoutMs,
+      env,
+      signal,
+      closesDescriptors: true,
+    });
     if (reason === undefined) {
       this.#log.info("hook done", { hook: "notify", text, output });
       return undefined;

@@ -1,6 +1,7 @@
 /** Runs one of the operator's hooks: an executable file that gets one JSON object on stdin. */
 
-import { lstat } from "node:fs/promises";
+import { access, constants, lstat } from "node:fs/promises";
+import { withStandardStreamsOnly } from "../../../storage/files/inherited-descriptors.ts";
 import { type Child, startChild } from "../child-process.ts";
 import { escapedJson } from "../escaped-json.ts";
 import { killQuietly } from "../process-start.ts";
@@ -9,7 +10,13 @@ import { whyEnded, whyNotBegun } from "./hook-files.ts";
 /** `reason`: why the hook has failed; absent if it has succeeded. */
 export type HookEnd = { reason?: string; output: string };
 
-export type HookRun = { timeoutMs: number; env?: Record<string, string>; signal?: AbortSignal | undefined };
+export type HookRun = {
+  timeoutMs: number;
+  env?: Record<string, string>;
+  signal?: AbortSignal | undefined;
+  /** Set this in a process that has LevelDB open. */
+  closesDescriptors?: boolean;
+};
 
 /** At most this many characters of a hook's stdout and stderr together are kept; the rest is dropped. */
 const OUTPUT_CHARS_MAX = 4096;
@@ -22,14 +29,17 @@ const LAST_OUTPUT_MS = 200;
 export async function runHook<Facts extends { hook: string }>(
   path: string,
   facts: Facts,
-  { timeoutMs, env, signal }: HookRun,
+  { timeoutMs, env, signal, closesDescriptors }: HookRun,
 ): Promise<HookEnd> {
   const { promise, resolve } = Promise.withResolvers<HookEnd>();
   let output = "";
   let isLate = false;
   let child: Child;
   try {
-    child = await startChild(path, [], {
+    // The shell in between would hide why the hook cannot be started.
+    if (closesDescriptors) await access(path, constants.X_OK);
+    const [program, args] = closesDescriptors ? withStandardStreamsOnly(path, []) : [path, []];
+    child = await startChild(program, args, {
       // Give the hook its own process group, so that a timeout also ends the processes that the hook has started.
       detached: true,
       cwd: "/",

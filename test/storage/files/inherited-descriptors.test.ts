@@ -50,24 +50,26 @@ test("the control process starts programs only in the places that close its desc
       if (target !== undefined && files.has(target) && !/^node\/(data|hypervisors)\//.test(target))
         loaded.add(target);
   expect(loaded.size).toBeGreaterThan(100);
-  // `startChild` closes nothing, so it is only for the data process.
+  // `startChild` closes nothing by itself.
   loaded.delete("node/system/child-process.ts");
-  expect([...loaded].filter((path) => /\b(startChild|spawnHere)\(/.test(files.get(path)!.text))).toEqual([]);
+  const children = [...loaded].filter((path) => /\b(startChild|spawnHere)\(/.test(files.get(path)!.text));
+  expect(children.sort()).toEqual(["node/api/consoles/console-methods.ts", "node/system/hooks/run-hook.ts"]);
   const starters = [...loaded].filter((path) =>
     /^import (?!type )[^;]* from "node:child_process"/m.test(files.get(path)!.text),
   );
   expect(starters.sort()).toEqual([
+    "node/api/backups/folder-process.ts",
     "node/control/data-process.ts",
     "node/control/maintain/host-machine.ts",
     "node/switch/switch-folder.ts",
     "node/system/run.ts",
     "storage/files/zvols.ts",
   ]);
-  // The data process closes them itself.
-  for (const path of starters.slice(1))
+  // The folder process and the data process close them themselves.
+  for (const path of [...starters.slice(2), ...children])
     expect(files.get(path)!.text, path).toMatch(/withStandardStreamsOnly\(/);
   const runners = [...loaded].filter((path) =>
-    /^import [^;]*\b(runProgram|qemuImg)\b[^;]*\/run\.ts"/m.test(files.get(path)!.text),
+    /^import [^;]*\b(runProgram|qemuImg|runHook)\b[^;]*\/run(-hook)?\.ts"/m.test(files.get(path)!.text),
   );
   expect(runners.length).toBeGreaterThan(1);
   for (const path of runners) expect(files.get(path)!.text, path).toContain("closesDescriptors: true");

@@ -7,6 +7,7 @@ import { createServer } from "node:http";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { text } from "node:stream/consumers";
+import { Level } from "level";
 import { afterEach, beforeEach, expect, onTestFinished, test, vi } from "vitest";
 import { Notifier } from "../../../../node/api/notify/notifier.ts";
 import { NotifyHook } from "../../../../node/api/notify/notify-hook.ts";
@@ -134,6 +135,20 @@ test("a reminder that is muted on another host is not told", async () => {
   await alpha.see([], 100);
   await alpha.see(alone("db", "web"), 100);
   expect(told()).toEqual(["Notice: db,web"]);
+});
+
+test("a hook gets none of the database's files", async () => {
+  const database = new Level(join(folder, "database"));
+  await database.open();
+  onTestFinished(() => database.close());
+  await install(`#!/bin/sh\nls -l /proc/$$/fd > ${folder}/told\n`);
+  expect(await host().notifier.test()).not.toHaveProperty("failure");
+  expect(told().filter((line) => line.includes("/database/"))).toEqual([]);
+});
+
+test("a hook that may not be executed is told by its remedy", async () => {
+  await writeFile(join(folder, "notify"), "#!/bin/sh\n");
+  expect((await host().notifier.test()).failure).toContain("chmod +x");
 });
 
 test("a hook that hangs is killed, reported and repeated", async () => {
