@@ -168,8 +168,8 @@ const source: readonly Mutant[] = [
     name: "digests from before a lost link are compared",
     file: "protocol/source-negotiation.ts",
     find: `      if (event.attempt !== attempt) return [state, []];
-      state.descents`,
-    replace: `      state.descents`,
+      const descent`,
+    replace: `      const descent`,
   },
   {
     name: "a block is sent again while an older version of it is being sent",

@@ -51,6 +51,7 @@ export function backupRoutes(): Route[] {
       path: "/domains/{domain}/backups",
       role: "operate",
       summary: "Begin a run of the VM's schedule now",
+      body: z.strictObject({}),
       answers: { 202: BackupScheduled },
       run: async ({ path: { domain = "" }, call }) => ({
         status: 202,

@@ -49,11 +49,13 @@ async function stage(record: DomainRecord, deps: Partial<PurgeDeps>) {
 
 test("a replica is purged without `--only-copy` only while the host of its domain is alive", async () => {
   const replica: DomainRecord = { ...RECORD, owner: "beta", state: "away" };
-  const placements = { view: () => ({ claim: { host: "beta", hostName: "beta" }, others: [] }) };
+  const placements = {
+    view: () => ({ claim: { host: "beta", hostName: "beta", replicas: [] }, others: [] }),
+  };
   const sure = await stage(replica, { placements } as never);
   await sure.purge(false);
   expect(sure.purged).toEqual(["d"]);
-  for (const doubt of [{ placements, membership: { statusOf: () => "dead" } }, {}]) {
+  for (const doubt of [{ placements, membership: { statusOf: () => "dead", isMember: () => true } }, {}]) {
     const unsure = await stage(replica, doubt as never);
     await expect(unsure.purge(false)).rejects.toMatchObject({ code: "PURGE_REFUSED" });
     expect(unsure.purged).toEqual([]);

@@ -19,6 +19,7 @@ test("`sojourn allow` gives a host the right to commands, lists that right, and 
       return row;
     },
     allowed: () => [row],
+    "allowed-folders": () => [],
     disallow: ({ host }) => ({ host, hostName: host }),
   });
   const said = async (...args: string[]) => (await runSojourn(["allow", ...args], daemon)).stdout;

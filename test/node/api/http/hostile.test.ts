@@ -42,6 +42,8 @@ const CHANGES = [
   "unguard",
   "acknowledge",
   "check",
+  "schedule-backup",
+  "run-backup",
   "maintain",
   "end-maintain",
   "create-network",
@@ -80,6 +82,7 @@ function handlers(changes: ApiMethod[]): Partial<ApiHandlers> {
     history: () => historyRows,
     checks: () => [],
     points: () => [],
+    backups: () => [],
     networks: () => [],
     "maintenance-runs": () => [],
     tried: () => [],
@@ -168,7 +171,9 @@ test("a wrong HTTP request never makes the server fail, reveals no path or key, 
   await fc.assert(
     fc.asyncProperty(asked, async ({ operation, ...how }) => {
       // The routes that end something, or need no field, take any name. Such a request is not wrong.
-      const needsNoField = /\/(replication|failover|acknowledge|checks|networks\/)/.test(operation.path);
+      const needsNoField = /\/(replication|failover|acknowledge|checks|backup|networks\/)/.test(
+        operation.path,
+      );
       fc.pre(!needsNoField || (how.method !== "DELETE" && how.wrongBody !== "{}"));
       const path = operation.path.replaceAll(/\{\w+\}/g, () => encodeSome(how.part));
       const query = operation.parameters.filter((each) => each.in === "query");
@@ -224,6 +229,7 @@ test("the HTTP interface has no route for commands that belong to the control so
   await using http = await startTestHttp(handlers(changes));
   const changing = (await operationsOf(http.ask)).filter(({ verb }) => verb !== "get");
   expect(changing.map(({ verb, path }) => `${verb} ${path.replace("/api/v1", "")}`).sort()).toEqual([
+    "delete /domains/{domain}/backup-schedule",
     "delete /domains/{domain}/failover",
     "delete /domains/{domain}/replication",
     "delete /domains/{domain}/replication/{host}",
@@ -232,6 +238,7 @@ test("the HTTP interface has no route for commands that belong to the control so
     "delete /networks/{network}/attachment",
     "delete /sessions/current",
     "post /domains/{domain}/acknowledge",
+    "post /domains/{domain}/backups",
     "post /domains/{domain}/checks",
     "post /drains",
     "post /drains/{drain}/cancel",
@@ -243,6 +250,7 @@ test("the HTTP interface has no route for commands that belong to the control so
     "post /migrations/{migration}/cancel",
     "post /networks",
     "post /sessions",
+    "put /domains/{domain}/backup-schedule",
     "put /domains/{domain}/copy-hint",
     "put /domains/{domain}/failover",
     "put /domains/{domain}/power",

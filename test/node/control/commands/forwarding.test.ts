@@ -40,8 +40,9 @@ test("the methods that a host takes from another one without --admin are those o
 });
 
 test("no host can decide who may do what on another one", () => {
+  // `allow-folder` names no host, and whoever may run it can back up into any folder anyway.
   const local =
-    /^(?:allow|disallow|invite|join|revoke|operate|rotate-secret|page-link|token-|session-|stop-daemon)/;
+    /^(?:allow(?!-folder)|disallow|invite|join|revoke|operate|rotate-secret|page-link|token-|session-|stop-daemon)/;
   expect(API_METHODS.filter((method) => local.test(method) && methodOf(method).forwarded)).toEqual([]);
 });
 
