@@ -508,9 +508,9 @@ function buildAnswers(
       domains: await domainCount(),
       freeBytes: await space.freeBytes(),
     }),
-    hears: () => heardBy(gossip.membership),
-    moves: (peer) => data.service().plans.movesTo(peer),
-    probe: async (peer, { domain, generation, bytesNeeded }) => {
+    hears: async () => heardBy(gossip.membership),
+    moves: (_, peer) => data.service().plans.movesTo(peer),
+    probe: async ({ domain, generation, bytesNeeded }, peer) => {
       const refusal = shutdown.obstacle ?? (await gossip.versions.whyRefused(peer));
       if (refusal !== undefined) return { refusal };
       return data.service().migrations.probe({ domain, generation, bytesNeeded, source: peer });
@@ -520,9 +520,9 @@ function buildAnswers(
         ? [{ text: shutdown.obstacle, isFatal: true }]
         : data.service().migrations.differences(needy),
     machines: () => data.service().domains.machines(),
-    cpuOffer: (hypervisor) => data.service().domains.cpuOffer(hypervisor),
-    points: (domain) => data.service().replication.heldPoints(domain),
-    dialBack: gossip.dialBack.answer,
+    cpu: async ({ hypervisor }) => ({ offer: await data.service().domains.cpuOffer(hypervisor) }),
+    points: ({ domain }) => data.service().replication.heldPoints(domain),
+    "dial-back": gossip.dialBack.answer,
   };
 }
 

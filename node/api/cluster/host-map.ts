@@ -35,7 +35,7 @@ async function hostMap(deps: ApiDeps): Promise<readonly HostHears[]> {
     const signal = AbortSignal.timeout(ANSWER_TIMEOUT_MS);
     try {
       const asker = await Promise.race([peers.greet(host), aborted(signal)]);
-      return { ...row, hears: named(await asker.hears(signal)) };
+      return { ...row, hears: named(await asker.ask("hears", {}, signal)) };
     } catch (error) {
       return {
         ...row,

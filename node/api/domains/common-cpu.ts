@@ -44,7 +44,8 @@ export async function setCommonCpu(
 async function offerOf({ peers }: ApiDeps, host: string, hypervisor: string): Promise<CpuOffer[]> {
   const hostName = peers.nameOf(host);
   try {
-    const offer = await (await peers.ask(host)).cpuOffer(hypervisor, AbortSignal.timeout(ANSWER_MS));
+    const asker = await peers.ask(host);
+    const { offer } = await asker.ask("cpu", { hypervisor }, AbortSignal.timeout(ANSWER_MS));
     return offer === undefined ? [] : [{ hostName, offer }];
   } catch (error) {
     throw usage(

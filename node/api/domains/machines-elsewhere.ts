@@ -59,7 +59,7 @@ function machinesElsewhere({
     alive.slice(0, ASKED_MAX).map(async ({ host }) => {
       try {
         const asker = await Promise.race([peers.ask(host), aborted(signal)]);
-        return { host, machines: await asker.machines(signal) };
+        return { host, machines: await asker.ask("machines", {}, signal) };
       } catch {
         return { host };
       }

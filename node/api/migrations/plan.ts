@@ -204,7 +204,10 @@ function probeOf(
  */
 export async function learnMoves({ data }: Pick<ApiDeps, "data">, asker: HostAsker): Promise<void> {
   try {
-    await data().plans.learnMoves(asker.host, await asker.moves(AbortSignal.timeout(ASKED_FOR_MS)));
+    await data().plans.learnMoves(
+      asker.host,
+      await asker.ask("moves", {}, AbortSignal.timeout(ASKED_FOR_MS)),
+    );
   } catch {
     // The host does not answer. The forecast is then made without its answer.
   }

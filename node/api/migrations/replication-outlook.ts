@@ -16,13 +16,15 @@ const ASKED_MS = 30_000;
  */
 export async function replicationOutlook(
   { data }: Pick<ApiDeps, "data">,
-  destination: Pick<HostAsker, "host" | "points">,
+  destination: Pick<HostAsker, "host" | "ask">,
   replications: readonly ReplicationRecord[],
 ): Promise<ReplicationEffects & { exact?: Point }> {
   const id = replications[0]?.domain;
   if (id === undefined) return {};
   // Ignore the error: the plan reports a host that does not answer.
-  const held = await destination.points(id, AbortSignal.timeout(ASKED_MS)).catch(() => undefined);
+  const held = await destination
+    .ask("points", { domain: id }, AbortSignal.timeout(ASKED_MS))
+    .catch(() => undefined);
   if (held === undefined) return {};
   const { exact, atMove: { pointsLost } = {} } = held;
   const replicationChanges = await data().replication.changesOfMove(id, destination.host);

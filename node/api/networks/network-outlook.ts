@@ -234,7 +234,7 @@ async function nearestOf(
 ): Promise<{ exit: string; roundTripMs: number | undefined }> {
   const heard = await peers
     .ask(host)
-    .then((asker) => asker.hears(AbortSignal.timeout(ANSWER_MS)))
+    .then((asker) => asker.ask("hears", {}, AbortSignal.timeout(ANSWER_MS)))
     .catch(() => []);
   const ways = exits.map((exit) => {
     const ours = exit === self ? membership.view(host)?.rttMs : undefined;

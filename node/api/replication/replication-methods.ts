@@ -212,7 +212,7 @@ async function heldBy(deps: ApiDeps, host: string, domain: string): Promise<Held
   if (host === deps.self) return deps.data().replication.heldPoints(domain);
   if (deps.membership.view(host)?.status === "dead") return undefined;
   const signal = AbortSignal.timeout(ASKED_MS);
-  const asked = deps.peers.greet(host).then((asker) => asker.points(domain, signal));
+  const asked = deps.peers.greet(host).then((asker) => asker.ask("points", { domain }, signal));
   return untilAborted(asked, signal).catch(() => undefined);
 }
 

@@ -2,16 +2,15 @@
 
 import { z } from "zod";
 import { messageOf } from "../../../protocol/errors.ts";
-import type { Claim } from "../../../protocol/failover/claim.ts";
 import type { Answer, Request } from "../../../protocol/failover/state.ts";
 import { withoutFileLayers } from "../../../protocol/layers.ts";
 import { FAILOVER_PROTOCOL } from "../../../protocol/limits.ts";
 import { GuardName, Ordinal, StoredClaim } from "../../../storage/metadata/guard-repository.ts";
 import type { FailoverCandidate } from "../../ipc/lease-side.ts";
 import type { Log } from "../../system/log.ts";
-import type { Network } from "../../transport/network.ts";
 import type { Links } from "../peers/links.ts";
-import { answerOn, askHost, DomainDescribed, IdText } from "../peers/request.ts";
+import { DomainDescribed, IdText } from "../peers/request.ts";
+import { type Asker, askerOf, NoAnswer } from "../peers/request-table.ts";
 import { ClockRates } from "./clock-rates.ts";
 import type { FailoverDeps } from "./failover-deps.ts";
 import { FreshLinks } from "./fresh-links.ts";
@@ -41,19 +40,6 @@ const Answers = z.array(
     })
     .nullable(),
 );
-
-const Question = z.discriminatedUnion("ask", [
-  z.strictObject({ ask: z.literal("requests"), requests: z.array(SentRequest).max(REQUESTS_MAX) }),
-  z.strictObject({ ask: z.literal("invite"), domain: IdText, guard: GuardName }),
-  z.strictObject({
-    ask: z.literal("fitness"),
-    domain: DomainDescribed.pick({ id: true, name: true, hypervisor: true, config: true }),
-  }),
-  z.strictObject({ ask: z.literal("promise"), ...about }),
-  z.strictObject({ ask: z.literal("leased"), domain: IdText }),
-  z.strictObject({ ask: z.literal("outlook"), domain: IdText }),
-  z.strictObject({ ask: z.literal("farewell") }),
-]);
 
 /**
  * `obstacle`: why the host could not run the VM under a lease. `freeMemoryBytes` is absent if the host sets no limit.
@@ -98,48 +84,23 @@ const Outlook = z.object({
 });
 export type Outlook = z.infer<typeof Outlook>;
 
-export type FailoverAnswers = {
-  nowMs(): number;
-  /** Handles a peer's failover request. Resolves with undefined to send no answer. */
-  request(peer: string, domain: string, request: Request): Promise<Answer | undefined>;
-  invite(peer: string, domain: string, guard: GuardName): Promise<void>;
-  fitness(domain: FailoverCandidate): Promise<Fitness>;
-  promise(domain: string, claim: Claim): Promise<TakeoverPromise>;
-  /**
-   * Resolves when this host, the destination of the VM's migration, has got a lease and passed it to its fencing
-   * process.
-   */
-  leased(domain: string): Promise<void>;
-  outlook(domain: string): Promise<Outlook>;
-  /** Handles `peer`'s shutdown notice. Resolves when this host's guests no longer need its vote. */
-  farewell(peer: string): Promise<void>;
+export const FAILOVER_REQUESTS = {
+  protocol: FAILOVER_PROTOCOL,
+  rows: {
+    requests: { params: { requests: z.array(SentRequest).max(REQUESTS_MAX) }, answer: Answers },
+    invite: { params: { domain: IdText, guard: GuardName }, answer: NoAnswer },
+    fitness: {
+      params: { domain: DomainDescribed.pick({ id: true, name: true, hypervisor: true, config: true }) },
+      answer: Fitness,
+    },
+    promise: { params: about, answer: TakeoverPromise },
+    /** Answered when the destination of the VM's migration has got a lease and passed it to its fencing process. */
+    leased: { params: { domain: IdText }, answer: NoAnswer },
+    outlook: { params: { domain: IdText }, answer: Outlook },
+    /** A shutdown notice. Answered when the asked host's guests no longer need the asker's vote. */
+    farewell: { params: {}, answer: NoAnswer },
+  },
 };
-
-export function serveFailover(network: Pick<Network, "handle">, answers: FailoverAnswers): Promise<void> {
-  return answerOn(network, { protocol: FAILOVER_PROTOCOL, question: Question }, async (peer, question) => {
-    switch (question.ask) {
-      case "requests":
-        return Promise.all(
-          question.requests.map(async ({ domain, ...request }) => {
-            const answer = await answers.request(peer, domain, { ...request, sentAtMs: 0 });
-            return answer === undefined ? null : { ...answer, atMs: answers.nowMs() };
-          }),
-        );
-      case "invite":
-        return answers.invite(peer, question.domain, question.guard);
-      case "fitness":
-        return answers.fitness(question.domain);
-      case "promise":
-        return answers.promise(question.domain, question.claim);
-      case "leased":
-        return answers.leased(question.domain);
-      case "outlook":
-        return answers.outlook(question.domain);
-      case "farewell":
-        return answers.farewell(peer);
-    }
-  });
-}
 
 type Letter = {
   domain: string;
@@ -174,35 +135,18 @@ export class FailoverLink {
     });
   }
 
+  /** The last argument is the time limit in milliseconds. */
+  readonly ask: Asker<typeof FAILOVER_REQUESTS.rows, number> = (host, ask, params, timeoutMs) =>
+    askerOf(this.#links, FAILOVER_REQUESTS)(host, ask, params, AbortSignal.timeout(timeoutMs));
+
   async invite(host: string, domain: string, { born, number }: GuardName): Promise<void> {
-    await this.#ask(host, { ask: "invite", domain, guard: { born, number } });
+    await this.ask(host, "invite", { domain, guard: { born, number } }, REQUEST_TIMEOUT_MS);
   }
 
   async fitness(host: string, { id, name, hypervisor, config }: FailoverCandidate): Promise<Fitness> {
-    // CDs and kernels do not matter for fencing.
+    // CDs and kernels do not matter for fencing, and an earlier version could not read settings with their layers.
     const domain = withoutFileLayers({ id, name, hypervisor, config });
-    return Fitness.parse(await this.#ask(host, { ask: "fitness", domain }));
-  }
-
-  async promise(
-    host: string,
-    asked: { domain: string; claim: Claim },
-    timeoutMs: number,
-  ): Promise<TakeoverPromise> {
-    return TakeoverPromise.parse(await this.#ask(host, { ask: "promise", ...asked }, timeoutMs));
-  }
-
-  async leased(host: string, domain: string, timeoutMs: number): Promise<void> {
-    await this.#ask(host, { ask: "leased", domain }, timeoutMs);
-  }
-
-  async outlook(host: string, domain: string, timeoutMs: number): Promise<Outlook> {
-    return Outlook.parse(await this.#ask(host, { ask: "outlook", domain }, timeoutMs));
-  }
-
-  /** Announces this host's shutdown. */
-  async farewell(host: string, timeoutMs: number): Promise<void> {
-    await this.#ask(host, { ask: "farewell" }, timeoutMs);
+    return this.ask(host, "fitness", { domain }, REQUEST_TIMEOUT_MS);
   }
 
   #flush(host: string): void {
@@ -223,9 +167,9 @@ export class FailoverLink {
     try {
       if (this.#unanswered.get(host)! > UNANSWERED_MAX) return;
       const timeoutMs = Math.max(...letters.map((letter) => letter.timeoutMs));
-      const ask = (): Promise<unknown> => this.#ask(host, { ask: "requests", requests }, timeoutMs);
+      const ask = () => this.ask(host, "requests", { requests }, timeoutMs);
       const sentAtMs = this.#nowMs();
-      answers = Answers.parse(await this.#fresh.ask(host, timeoutMs, ask));
+      answers = await this.#fresh.ask(host, timeoutMs, ask);
       const theirsMs = answers.find((answer) => answer !== null)?.atMs;
       if (theirsMs !== undefined) this.clocks.see(host, { sentAtMs, answeredAtMs: this.#nowMs(), theirsMs });
     } catch (error) {
@@ -234,14 +178,5 @@ export class FailoverLink {
       count(-1);
       for (const [index, { answered }] of letters.entries()) answered(answers[index] ?? undefined);
     }
-  }
-
-  #ask(host: string, question: z.input<typeof Question>, timeoutMs = REQUEST_TIMEOUT_MS): Promise<unknown> {
-    return askHost(
-      this.#links,
-      { host, protocol: FAILOVER_PROTOCOL },
-      question,
-      AbortSignal.timeout(timeoutMs),
-    );
   }
 }

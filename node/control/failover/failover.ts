@@ -16,6 +16,7 @@ import type { DomainRecord } from "../../../storage/metadata/records.ts";
 import { SerialQueue } from "../../../storage/queues.ts";
 import { NodeError } from "../../errors/errors.ts";
 import type { Network } from "../../transport/network.ts";
+import { serveTable } from "../peers/request-table.ts";
 import {
   beginGuard,
   type ChangeDeps,
@@ -27,7 +28,7 @@ import {
 } from "./failover-changes.ts";
 import type { FailoverDeps } from "./failover-deps.ts";
 import { FAREWELL_MS, FailoverDomain } from "./failover-domain.ts";
-import { FailoverLink, type Fitness, type Outlook, serveFailover } from "./failover-link.ts";
+import { FAILOVER_REQUESTS, FailoverLink, type Fitness, type Outlook } from "./failover-link.ts";
 import { type FailoverStatus, lookAt } from "./failover-status.ts";
 import { FailoverUpkeep } from "./failover-upkeep.ts";
 import { givesWayTo } from "./giving-way.ts";
@@ -100,19 +101,21 @@ export class Failover {
     for (const { domain, ...record } of await metadata.guards.list()) this.#add(domain, record);
     for (const invitation of await metadata.guards.invitations())
       this.#of(invitation.domain).invitation = invitation;
-    await serveFailover(network, {
-      nowMs,
-      request: async (peer, domain, request) => {
-        const answer = await this.#of(domain).answer(peer, request);
-        this.#wake();
-        return answer;
-      },
-      invite: (peer, domain, guard) => this.#invited(peer, domain, guard),
-      fitness: (domain) => copies.fitness(domain),
-      promise: (domain, claim) => copies.promise(domain, claim),
-      leased: (domain) => this.#leased(domain),
-      outlook: (domain) => this.#outlook(domain),
-      farewell: async (peer) => void (await Promise.all(this.#active.map((domain) => domain.farewell(peer)))),
+    await serveTable(network, FAILOVER_REQUESTS, {
+      requests: ({ requests }, peer) =>
+        Promise.all(
+          requests.map(async ({ domain, ...request }) => {
+            const answer = await this.#of(domain).answer(peer, { ...request, sentAtMs: 0 });
+            this.#wake();
+            return answer === undefined ? null : { ...answer, atMs: nowMs() };
+          }),
+        ),
+      invite: ({ domain, guard }, peer) => this.#invited(peer, domain, guard),
+      fitness: ({ domain }) => copies.fitness(domain),
+      promise: ({ domain, claim }) => copies.promise(domain, claim),
+      leased: ({ domain }) => this.#leased(domain),
+      outlook: ({ domain }) => this.#outlook(domain),
+      farewell: async (_, peer) => void (await Promise.all(this.#active.map((each) => each.farewell(peer)))),
     });
   }
 
@@ -188,7 +191,7 @@ export class Failover {
   /** Returns why the host cannot vote; undefined if it can. */
   whyNoVoter(host: string, domain: string): Promise<string | undefined> {
     const { link, nameOf } = this.#deps;
-    return link.outlook(host, domain, OUTLOOK_WITHIN_MS).then(
+    return link.ask(host, "outlook", { domain }, OUTLOOK_WITHIN_MS).then(
       () => undefined,
       (error) => silenceOf(error, nameOf(host)),
     );
@@ -242,7 +245,8 @@ export class Failover {
       if (presentGuard(domain) === undefined || !isGuarded(state)) return;
       if (!domain.isHolder || state.record.claim.heir !== destination)
         throw new Error("this host has no failover lease for the VM, so it cannot hand the VM over");
-      await link.leased(destination, id, timesIn(state).suspendMs).catch((cause: unknown) => {
+      const leased = link.ask(destination, "leased", { domain: id }, timesIn(state).suspendMs);
+      await leased.catch((cause: unknown) => {
         throw new Error(`${nameOf(destination)} gets no lease from a majority of the VM's voters`, {
           cause,
         });
@@ -295,7 +299,7 @@ export class Failover {
   async #outlooks(id: string, claim: Claim): Promise<(Outlook & { host: string })[]> {
     const { self, link } = this.#deps;
     const ask = (host: string): Promise<Outlook> =>
-      host === self ? this.#outlook(id) : link.outlook(host, id, OUTLOOK_WITHIN_MS);
+      host === self ? this.#outlook(id) : link.ask(host, "outlook", { domain: id }, OUTLOOK_WITHIN_MS);
     const all = await Promise.all(
       partiesOf(claim).map((host) =>
         ask(host).then(
@@ -355,7 +359,7 @@ export class Failover {
       claims.filter(({ guard }) => guard.voters.includes(self)).map(({ owner }) => owner),
     );
     const reached = living().filter((host) => owners.has(host));
-    await Promise.allSettled(reached.map((host) => link.farewell(host, FAREWELL_MS)));
+    await Promise.allSettled(reached.map((host) => link.ask(host, "farewell", {}, FAREWELL_MS)));
   }
 
   /**

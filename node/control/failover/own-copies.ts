@@ -17,7 +17,7 @@ import type { FailoverLink, Fitness, TakeoverPromise } from "./failover-link.ts"
 export type OwnCopy = { generation: number } | { obstacle: string; yieldsTo?: string };
 
 type OwnCopiesDeps = FailoverDeps & {
-  link: Pick<FailoverLink, "outlook">;
+  link: Pick<FailoverLink, "ask">;
   restarts: { look(domain: string): { isUnable: boolean } };
 };
 
@@ -98,7 +98,7 @@ export class OwnCopies {
   async #isLeaseless(domain: string, owner: string): Promise<boolean> {
     const { link, living } = this.#deps;
     if (!living().includes(owner)) return false;
-    return link.outlook(owner, domain, OWNER_WITHIN_MS).then(
+    return link.ask(owner, "outlook", { domain }, OWNER_WITHIN_MS).then(
       ({ isLeaseless = false }) => isLeaseless,
       () => false,
     );
@@ -198,7 +198,7 @@ export class OwnCopies {
       if (isPassedOver(copy, own)) return void damaged.push(host);
       if (!yieldsTo(own, copy, this.#deps.labels)) return undefined;
       // That host makes the same check, but never asks back: a host only asks those with a better replica.
-      const outlook = await link.outlook(host, domain, OTHER_WITHIN_MS).catch(() => undefined);
+      const outlook = await link.ask(host, "outlook", { domain }, OTHER_WITHIN_MS).catch(() => undefined);
       return outlook?.mayTakeOver ? copy : undefined;
     };
     const others = claim.copies.filter((host) => host !== own.host && living().includes(host));

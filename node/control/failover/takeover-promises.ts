@@ -6,7 +6,7 @@ import type { FailoverLink, TakeoverPromise } from "./failover-link.ts";
 import type { OwnCopies } from "./own-copies.ts";
 
 type Deps = Pick<FailoverDeps, "self" | "nowMs" | "living"> & {
-  link: Pick<FailoverLink, "promise">;
+  link: Pick<FailoverLink, "ask">;
   copies: Pick<OwnCopies, "promise">;
 };
 
@@ -67,7 +67,7 @@ export class TakeoverPromises {
     const askOne = async (host: string): Promise<void> => {
       if (host === self) byHost.set(host, await copies.promise(domain.id, claim));
       else if (!living().includes(host)) byHost.set(host, { obstacle: "it does not answer" });
-      else byHost.set(host, await link.promise(host, { domain: domain.id, claim }, ANSWER_WITHIN_MS));
+      else byHost.set(host, await link.ask(host, "promise", { domain: domain.id, claim }, ANSWER_WITHIN_MS));
     };
     await Promise.allSettled(claim.copies.map(askOne));
     this.#answers.set(domain, { about, atMs: nowMs(), byHost });

@@ -1,8 +1,9 @@
 /** Asks one host about many VMs: the requests that are made in one turn of the event loop travel in one message. */
 
 import { Semaphore, SerialQueue } from "../../../storage/queues.ts";
-import { BATCH_MAX, BatchAnswers, HostAsker, type Question } from "./host-requests.ts";
+import { BATCH_MAX, BatchAnswers, HostAsker } from "./host-requests.ts";
 import { HostRefusal } from "./request.ts";
+import type { Question } from "./request-table.ts";
 
 type Waiting = PromiseWithResolvers<unknown> & { question: Question };
 
@@ -44,7 +45,8 @@ export class BatchingAsker extends HostAsker {
   async #sendBatch(batch: readonly Waiting[]): Promise<void> {
     const questions = batch.map(({ question }) => question);
     const timeoutMs = ANSWER_MS + questions.length * REQUEST_MS;
-    const answers = BatchAnswers.parse(await this.#send({ ask: "batch", questions }, timeoutMs));
+    const asked = { ask: "batch", questions };
+    const answers = BatchAnswers.parse(await this.#send(asked, timeoutMs));
     for (const [index, { question, resolve, reject }] of batch.entries()) {
       const said = answers[index];
       // A host leaves out the last answers if they do not fit into its message.

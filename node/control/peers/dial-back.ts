@@ -53,17 +53,17 @@ export class HostDialBack {
     const { self, peers, links, active } = this.#deps;
     const relays = active().filter((each) => each !== host && links.addressesOf(each).length > 0);
     const some = relays.sort(() => Math.random() - 0.5).slice(0, RELAYS_MAX);
-    await peers.askToDial({ ask: "dial-back", from: host, to: self }, some, signal);
+    await peers.askToDial({ from: host, to: self }, some, signal);
   };
 
   /** Asks `host` to open a data connection to this host. It presents `nonce` there to identify this request. */
   async askForBulk(host: string, nonce: string): Promise<void> {
     const { self, peers } = this.#deps;
-    const request: DialBack = { ask: "dial-back", from: host, to: self, data: { nonce } };
+    const request: DialBack = { from: host, to: self, data: { nonce } };
     await peers.askToDial(request, [host], AbortSignal.timeout(ASK_TIMEOUT_MS));
   }
 
-  readonly answer: HostAnswers["dialBack"] = async (peer, request) => {
+  readonly answer: HostAnswers["dial-back"] = async (request, peer) => {
     const { self, peers, links } = this.#deps;
     const { from, to } = request;
     if (from !== self) {

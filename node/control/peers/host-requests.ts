@@ -15,7 +15,19 @@ import { HeldPoints } from "../../ipc/held-points.ts";
 import { NONCE_LENGTH } from "../../transport/dial-back.ts";
 import type { Network } from "../../transport/network.ts";
 import type { Links } from "./links.ts";
-import { Answer, answerOf, answerOn, askHost, DomainDescribed, IdText } from "./request.ts";
+import { Answer, answerOf, askHost, DomainDescribed, IdText } from "./request.ts";
+import {
+  type Answered,
+  type Ask,
+  askWith,
+  dispatch,
+  type Handlers,
+  NoAnswer,
+  type Params,
+  type Question,
+  questionOf,
+  serveTable,
+} from "./request-table.ts";
 
 const HostFacts = z.strictObject({
   host: IdText,
@@ -27,19 +39,6 @@ const HostFacts = z.strictObject({
   freeBytes: z.number().min(0),
 });
 export type HostFacts = z.infer<typeof HostFacts>;
-
-const DialBack = z.strictObject({
-  ask: z.literal("dial-back"),
-  /** `from` is the host that is asked to dial, `to` the one that it dials. */
-  from: IdText,
-  to: IdText,
-  /**
-   * If this is set, `from` opens a connection for disk and memory data, and presents the nonce (a random text) there.
-   * Otherwise it opens a control connection.
-   */
-  data: z.exactOptional(z.strictObject({ nonce: z.string().length(NONCE_LENGTH) })),
-});
-export type DialBack = z.infer<typeof DialBack>;
 
 const HEARD_MAX = 1000;
 const NEEDS_LENGTH_MAX = 16 << 10;
@@ -60,46 +59,9 @@ export type Heard = z.infer<typeof Heard>;
 /** How many of the newest migrations are sent. They are enough to forecast how long a migration back would take. */
 const MOVES_MAX = 8;
 
-const Single = z.discriminatedUnion("ask", [
-  z.strictObject({ ask: z.literal("facts") }),
-  z.strictObject({ ask: z.literal("hears") }),
-  /**
-   * Asks how long migrations from the asked host to this one took, and how much they sent. A forecast of a migration
-   * back to that host uses this.
-   */
-  z.strictObject({ ask: z.literal("moves") }),
-  z.strictObject({
-    ask: z.literal("probe"),
-    domain: DomainDescribed,
-    generation: z.int().min(0),
-    bytesNeeded: z.int().min(0),
-  }),
-  /** Asks what the other host lacks to run a VM that runs on this one. */
-  z.strictObject({
-    ask: z.literal("differences"),
-    domain: DomainDescribed,
-    needs: z.string().max(NEEDS_LENGTH_MAX),
-  }),
-  /** Asks which machine types the other host's QEMU supports. */
-  z.strictObject({ ask: z.literal("machines") }),
-  /** Asks which processor the guests of this hypervisor get on the other host. */
-  z.strictObject({ ask: z.literal("cpu"), hypervisor: z.string().max(NAME_LENGTH_MAX) }),
-  /** Asks which recovery points of the VM the other host's replica can be started from. */
-  z.strictObject({ ask: z.literal("points"), domain: IdText }),
-  DialBack,
-]);
-type Single = z.infer<typeof Single>;
-
 export const BATCH_MAX = 512;
 const BATCH_ANSWERS_BYTES_MAX = 900 << 10;
 const ANSWERED_AT_ONCE = 8;
-
-/** A batch has the requests of a plan for many VMs. Each is checked and answered as if it had come alone. */
-const Question = z.discriminatedUnion("ask", [
-  ...Single.options,
-  z.strictObject({ ask: z.literal("batch"), questions: z.array(z.unknown()).max(BATCH_MAX) }),
-]);
-export type Question = z.infer<typeof Question>;
 
 export const BatchAnswers = z.array(Answer).max(BATCH_MAX);
 export type BatchAnswers = z.infer<typeof BatchAnswers>;
@@ -124,69 +86,87 @@ const ProbeAnswer = z.union([
   }),
 ]);
 
-const Differences = z.array(z.strictObject({ text: z.string().max(1024), isFatal: z.boolean() })).max(64);
-
-/** Names of the machine types that a QEMU supports. A QEMU has fewer than a hundred. */
-const Machines = z.array(z.string().max(64)).max(256);
-
-const CpuAnswer = z.object({
-  offer: z
-    .string()
-    .max(2 * NEEDS_LENGTH_MAX)
-    .optional(),
-});
-
-export type HostAnswers = {
-  facts(): Promise<HostFacts>;
-  hears(): readonly Heard[];
-  /** Returns the latest migrations from this host to `peer`, the newest first. */
-  moves(peer: string): Promise<readonly ToldMove[]>;
-  probe(peer: string, guest: Candidate): Promise<Probe>;
-  differences(needy: Needy): Promise<readonly HostDifference[]>;
-  machines(): Promise<readonly string[]>;
-  cpuOffer(hypervisor: string): Promise<string | undefined>;
-  points(domain: string): Promise<HeldPoints>;
-  dialBack(peer: string, request: DialBack): Promise<void>;
+const ROWS = {
+  facts: { params: {}, answer: HostFacts },
+  hears: { params: {}, answer: z.array(Heard).max(HEARD_MAX) },
+  /**
+   * The latest migrations from the asked host to this one, the newest first. A forecast of a migration back to that
+   * host uses them.
+   */
+  moves: { params: {}, answer: z.array(ToldMove).max(MOVES_MAX) },
+  probe: {
+    params: { domain: DomainDescribed, generation: z.int().min(0), bytesNeeded: z.int().min(0) },
+    answer: ProbeAnswer,
+  },
+  /** What the asked host lacks to run a VM that runs on this one. */
+  differences: {
+    params: { domain: DomainDescribed, needs: z.string().max(NEEDS_LENGTH_MAX) },
+    answer: z.array(z.strictObject({ text: z.string().max(1024), isFatal: z.boolean() })).max(64),
+  },
+  /** The machine types that the asked host's QEMU supports: fewer than a hundred, and none without a QEMU. */
+  machines: { params: {}, answer: z.array(z.string().max(64)).max(256) },
+  /** The processor that this hypervisor's guests get on the asked host. No offer if it lacks the hypervisor. */
+  cpu: {
+    params: { hypervisor: z.string().max(NAME_LENGTH_MAX) },
+    answer: z.object({
+      offer: z
+        .string()
+        .max(2 * NEEDS_LENGTH_MAX)
+        .optional(),
+    }),
+  },
+  /** The recovery points of the VM from which the asked host's replica can be started. */
+  points: { params: { domain: IdText }, answer: HeldPoints },
+  /** Asks a host to dial another, or to forward that request. Answered when the dial has succeeded. */
+  "dial-back": {
+    params: {
+      /** `from` is the host that is asked to dial, `to` the one that it dials. */
+      from: IdText,
+      to: IdText,
+      /**
+       * If this is set, `from` opens a connection for disk and memory data, and presents the nonce (a random text)
+       * there. Otherwise it opens a control connection.
+       */
+      data: z.exactOptional(z.strictObject({ nonce: z.string().length(NONCE_LENGTH) })),
+    },
+    answer: NoAnswer,
+  },
 };
+type Rows = typeof ROWS;
+
+export type HostAnswers = Handlers<Rows>;
+export type DialBack = Params<Rows, "dial-back">;
+
+/** A batch has the requests of a plan for many VMs. Each is checked and answered as if it had come alone. */
+const BATCH = { params: { questions: z.array(z.unknown()).max(BATCH_MAX) }, answer: BatchAnswers };
 
 /** Answers other hosts' requests. An invalid request gets an error as its answer. */
 export function serveRequests(network: Network, answers: HostAnswers): Promise<void> {
   const slots = new Semaphore(ANSWERED_AT_ONCE);
-  return answerOn(network, { protocol: HOSTS_PROTOCOL, question: Question }, async (peer, question) => {
-    if (question.ask !== "batch") return answerTo(answers, peer, question);
-    const all = question.questions.map((each) =>
-      slots.run(() => answerOf(() => answerTo(answers, peer, Single.parse(each)))),
-    );
-    let bytes = 0;
-    return (await Promise.all(all)).filter((answer) => {
-      bytes += Buffer.byteLength(JSON.stringify(answer));
-      return bytes <= BATCH_ANSWERS_BYTES_MAX;
-    });
+  const single = questionOf(ROWS);
+  const handlers: HostAnswers = {
+    ...answers,
+    hears: async (params, peer) => (await answers.hears(params, peer)).slice(0, HEARD_MAX),
+    moves: async (params, peer) => (await answers.moves(params, peer)).slice(0, MOVES_MAX),
+  };
+  const table = { protocol: HOSTS_PROTOCOL, rows: { ...ROWS, batch: BATCH } };
+  return serveTable(network, table, {
+    ...handlers,
+    batch: async ({ questions }, peer) => {
+      const all = questions.map((each) =>
+        slots.run(() => answerOf(() => dispatch<Rows>(handlers, peer, single.parse(each)))),
+      );
+      let bytes = 0;
+      return (await Promise.all(all)).filter((answer) => {
+        bytes += Buffer.byteLength(JSON.stringify(answer));
+        return bytes <= BATCH_ANSWERS_BYTES_MAX;
+      });
+    },
   });
 }
 
-async function answerTo(answers: HostAnswers, peer: string, question: Single): Promise<unknown> {
-  switch (question.ask) {
-    case "facts":
-      return answers.facts();
-    case "hears":
-      return answers.hears().slice(0, HEARD_MAX);
-    case "moves":
-      return (await answers.moves(peer)).slice(0, MOVES_MAX);
-    case "probe":
-      return answers.probe(peer, question);
-    case "differences":
-      return answers.differences(question);
-    case "machines":
-      return answers.machines();
-    case "cpu":
-      return answers.cpuOffer(question.hypervisor).then((offer) => ({ offer }));
-    case "points":
-      return answers.points(question.domain);
-    case "dial-back":
-      return answers.dialBack(peer, question);
-  }
-}
+/** The other requests have methods of their own, which check the answer or mask secrets. */
+type PlainAsk = Exclude<Ask<Rows>, "facts" | "probe" | "differences">;
 
 /** Sends requests to one peer, over the control connection that gossip uses, too. */
 export class HostAsker {
@@ -198,8 +178,12 @@ export class HostAsker {
     this.host = host;
   }
 
+  ask<A extends PlainAsk>(ask: A, params: Params<Rows, A>, signal: AbortSignal): Promise<Answered<Rows, A>> {
+    return this.#ask(ask, params, signal);
+  }
+
   async facts(signal: AbortSignal): Promise<HostFacts> {
-    const told = HostFacts.parse(await this.request({ ask: "facts" }, signal));
+    const told = await this.#ask("facts", {}, signal);
     if (told.host !== this.host)
       throw new Error(`the host ${this.host} answered with a different id, ${told.host}`);
     const facts = { ...told, hostName: hostNameOrId(told.host, told.hostName) };
@@ -213,56 +197,24 @@ export class HostAsker {
     return facts;
   }
 
-  /** Returns the peer's view of its link to each member. */
-  async hears(signal: AbortSignal): Promise<readonly Heard[]> {
-    return z
-      .array(Heard)
-      .max(HEARD_MAX)
-      .parse(await this.request({ ask: "hears" }, signal));
-  }
-
-  /** Returns the peer's latest migrations to this host. */
-  async moves(signal: AbortSignal): Promise<readonly ToldMove[]> {
-    return z
-      .array(ToldMove)
-      .max(MOVES_MAX)
-      .parse(await this.request({ ask: "moves" }, signal));
-  }
-
   async probe({ domain, ...facts }: Candidate, signal: AbortSignal): Promise<Probe> {
-    const answer = ProbeAnswer.parse(
-      await this.request({ ask: "probe", domain: forAnyMember(domain), ...facts }, signal),
-    );
+    const answer = await this.#ask("probe", { domain: forAnyMember(domain), ...facts }, signal);
     if (!("copies" in answer) || answer.layers === undefined) return answer;
     const hashes = new Map(layersOf(domain).map(({ sha256 }) => [maskedHash(sha256), sha256]));
     return { ...answer, layers: answer.layers.flatMap((masked) => hashes.get(masked) ?? []) };
   }
 
   /** Returns what the peer lacks to run the VM. */
-  async differences({ domain, needs }: Needy, signal: AbortSignal): Promise<readonly HostDifference[]> {
-    return Differences.parse(
-      await this.request({ ask: "differences", domain: forAnyMember(domain), needs }, signal),
-    );
+  differences({ domain, needs }: Needy, signal: AbortSignal): Promise<readonly HostDifference[]> {
+    return this.#ask("differences", { domain: forAnyMember(domain), needs }, signal);
   }
 
-  /** Returns the machine types that the peer's QEMU supports; none if it has no QEMU. */
-  async machines(signal: AbortSignal): Promise<readonly string[]> {
-    return Machines.parse(await this.request({ ask: "machines" }, signal));
-  }
-
-  /** Undefined if the peer lacks the hypervisor. */
-  async cpuOffer(hypervisor: string, signal: AbortSignal): Promise<string | undefined> {
-    return CpuAnswer.parse(await this.request({ ask: "cpu", hypervisor }, signal)).offer;
-  }
-
-  /** Returns the peer's recovery points of the VM. */
-  async points(domain: string, signal: AbortSignal): Promise<HeldPoints> {
-    return HeldPoints.parse(await this.request({ ask: "points", domain }, signal));
-  }
-
-  /** Asks the peer to dial another host, or to forward that request. Resolves when the dial has succeeded. */
-  async dialBack(request: DialBack, signal: AbortSignal): Promise<void> {
-    await this.request(request, signal);
+  #ask<A extends Ask<Rows>>(
+    ask: A,
+    params: Params<Rows, A>,
+    signal: AbortSignal,
+  ): Promise<Answered<Rows, A>> {
+    return askWith((question) => this.request(question, signal), { rows: ROWS, ask, params });
   }
 
   protected request(question: Question, signal: AbortSignal): Promise<unknown> {

@@ -159,7 +159,7 @@ export class Peers {
   async pointsOf(host: string, domain: string): Promise<HeldPoints | undefined> {
     const peer = this.#peers.get(host);
     if (peer === undefined) throw new NodeError("HOST_UNKNOWN", { query: host });
-    return peer.asker.points(domain, AbortSignal.timeout(ASK_TIMEOUT_MS)).catch(() => undefined);
+    return peer.asker.ask("points", { domain }, AbortSignal.timeout(ASK_TIMEOUT_MS)).catch(() => undefined);
   }
 
   /** Asks the hosts in `by`, one after the other, to make `from` dial `to`. Throws PEER_UNREACHABLE. */
@@ -167,7 +167,8 @@ export class Peers {
     let failure: unknown;
     for (const host of by) {
       try {
-        return await this.#peers.get(host)?.asker.dialBack(request, signal);
+        await this.#peers.get(host)?.asker.ask("dial-back", request, signal);
+        return;
       } catch (error) {
         failure = error;
       }

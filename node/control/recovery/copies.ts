@@ -45,7 +45,7 @@ export function pointsAsker(deps: {
   return async (host, domain, signal) =>
     host === deps.self
       ? deps.data().replication.heldPoints(domain)
-      : new HostAsker(deps.links, host).points(domain, signal);
+      : new HostAsker(deps.links, host).ask("points", { domain }, signal);
 }
 
 /**

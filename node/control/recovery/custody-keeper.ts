@@ -23,7 +23,7 @@ import type { RecoveryAsker } from "./requests.ts";
 import { SignatureChecks } from "./signature-checks.ts";
 
 export type CustodyKeeperDeps = ControlDeps<"self" | "metadata" | "log"> & {
-  asker: Pick<RecoveryAsker, "chain" | "signed">;
+  asker: Pick<RecoveryAsker, "ask">;
   sign: HostSigner;
   /** Called when this host has learnt a VM's former owners. */
   onFetched?(domain: string): Promise<void>;
@@ -56,7 +56,12 @@ export class CustodyKeeper {
    */
   async shownBy(host: string, domain: string): Promise<ShownChain | undefined> {
     try {
-      const chain = await this.#deps.asker.chain(host, domain, AbortSignal.timeout(ASK_TIMEOUT_MS));
+      const chain = await this.#deps.asker.ask(
+        host,
+        "chain",
+        { domain },
+        AbortSignal.timeout(ASK_TIMEOUT_MS),
+      );
       const known = await this.chain(domain);
       return { chain, crypto: await this.#checks.cryptoFor(chain, { peer: host, known }) };
     } catch (error) {
@@ -222,7 +227,7 @@ export class CustodyKeeper {
   async #send(peer: string, records: readonly SignedCertificate[]): Promise<boolean> {
     const { asker, log } = this.#deps;
     try {
-      await asker.signed(peer, records, AbortSignal.timeout(ASK_TIMEOUT_MS));
+      await asker.ask(peer, "signed", { certificates: records }, AbortSignal.timeout(ASK_TIMEOUT_MS));
       return true;
     } catch (error) {
       log.debug("a countersignature was not heard", { peer, reason: messageOf(error) });

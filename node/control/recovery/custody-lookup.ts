@@ -12,7 +12,7 @@ import { cryptoFor } from "./signature-checks.ts";
 
 export type CustodyLookupDeps = ControlDeps<"self" | "hostName" | "log"> & {
   custody: Pick<CustodyKeeper, "chain">;
-  asker: Pick<RecoveryAsker, "chain">;
+  asker: Pick<RecoveryAsker, "ask">;
   nameOf(host: string): string;
   /**
    * Finds a VM that this host has a record of or has heard of. `owner`: the host that has the VM, according to the
@@ -66,7 +66,7 @@ async function ask(
   { id, owner }: { id: string; owner: string },
 ): Promise<readonly SignedCertificate[] | undefined> {
   try {
-    return await asker.chain(owner, id, AbortSignal.timeout(ASK_TIMEOUT_MS));
+    return await asker.ask(owner, "chain", { domain: id }, AbortSignal.timeout(ASK_TIMEOUT_MS));
   } catch (error) {
     log.debug("an ownership history was not told", {
       domain: id,

@@ -16,7 +16,7 @@ import type { RecoveryAsker } from "./requests.ts";
 export type ElsewhereDeps = CopiesDeps & {
   self: string;
   hostName: string;
-  asker: Pick<RecoveryAsker, "recover" | "custody">;
+  asker: Pick<RecoveryAsker, "ask" | "custody">;
   nameOf(host: string): string;
   isMember(host: string): boolean;
 };
@@ -37,7 +37,7 @@ export async function recoverElsewhere(
   // Only a host with a copy can take the VM over, so the user must run the command on such a host.
   if (isAdoption) throw new NodeError("NO_COPY_HERE", { domain: name, host, copies: await copies(deps, id) });
   try {
-    return await asker.recover(owner, id, AbortSignal.timeout(TURN_TIMEOUT_MS));
+    return await asker.ask(owner, "recover", { domain: id }, AbortSignal.timeout(TURN_TIMEOUT_MS));
   } catch (cause) {
     const reason = messageOf(cause);
     if (cause instanceof HostRefusal) throw new NodeError("PEER_REFUSED", { host, reason }, { cause });

@@ -164,20 +164,24 @@ export class Recovery {
   get #answers(): RecoveryAnswers {
     return {
       custody: (domain) => this.#custody(domain),
-      claims: async (domains) => {
+      claims: async ({ domains }) => {
         const records = await Promise.all(domains.map((domain) => this.#deps.metadata.domains.get(domain)));
-        return records.map((record) => record && { owner: record.owner, generation: record.generation });
+        return records.map((record) =>
+          record ? { owner: record.owner, generation: record.generation } : null,
+        );
       },
-      chain: (domain) => this.#deps.custody.chain(domain),
-      signed: (peer, certificates) => this.#deps.custody.signed(peer, certificates),
-      recover: async (domain) => {
+      chain: ({ domain }) => this.#deps.custody.chain(domain),
+      signed: ({ certificates }, peer) => this.#deps.custody.signed(peer, certificates),
+      recover: async ({ domain }) => {
         const found = await this.#deps.data().recovery.find(domain);
         // Another host has asked this one, but there is no copy of the VM here either. Refuse: a request is forwarded
         // only once.
         if (found === undefined) return recoverLost(this.#deps, domain);
         return this.#recoverHere(found, {});
       },
-      yourTurn: async (peer, domain) => (await this.#turns(domain, { peer, mayAsk: false })).did,
+      "your-turn": async ({ domain }, peer) => ({
+        did: (await this.#turns(domain, { peer, mayAsk: false })).did,
+      }),
     };
   }
 
@@ -333,7 +337,7 @@ export class Recovery {
     if (decision.do !== "nothing" || did.length > 0 || theirs === undefined) return undefined;
     const { host, incoming } = theirs;
     if (claim?.owner !== host || incoming?.phase !== "owner" || incoming.peer === self) return undefined;
-    return asker.recover(host, id, AbortSignal.timeout(TURN_TIMEOUT_MS));
+    return asker.ask(host, "recover", { domain: id }, AbortSignal.timeout(TURN_TIMEOUT_MS));
   }
 
   async #lostSourceWarning(id: string): Promise<string | undefined> {
@@ -545,7 +549,13 @@ export class Recovery {
         // The other host has to take the next step. If this recovery was itself requested by the other host, return,
         // because that host continues by itself. Otherwise tell it that it is its turn.
         if (!mayAsk || peer === undefined) return end;
-        did.push(...(await asker.yourTurn(peer, id, AbortSignal.timeout(TURN_TIMEOUT_MS))));
+        const theirs = await asker.ask(
+          peer,
+          "your-turn",
+          { domain: id },
+          AbortSignal.timeout(TURN_TIMEOUT_MS),
+        );
+        did.push(...theirs.did);
       }
       if (decision.do === "finish-handover") return end;
     }

@@ -42,7 +42,7 @@ async function partsOf({
   );
   const asker = {
     host: "beta",
-    moves: async () => [],
+    ask: async () => [],
     differences: async (needy: Needy) => {
       asked.push(needy);
       if (answer === undefined) throw new Error("an invalid question");

@@ -20,7 +20,7 @@ function partsOf(others: Record<string, Answer>, asked: string[] = [], areUpdate
       if (answer === "refuses") throw new Error("an invalid question");
       return answer;
     };
-    return { machines };
+    return { ask: machines };
   };
   const data = {
     domains: {

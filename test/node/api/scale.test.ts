@@ -190,7 +190,7 @@ describe("a plan for the nearest hosts, in a cluster of 60", () => {
           const copies = [{ kind: "none" }];
           return {
             host,
-            moves: async () => [],
+            ask: async () => [],
             differences: async () => [],
             probe: async () => (refusing.includes(host) ? { refusal: "it is full" } : { copies }),
           };

@@ -206,14 +206,15 @@ export class SimulatedHost {
         domains: this.domains.length,
         freeBytes: FREE_BYTES,
       }),
-      hears: () => this.#deps.view.hosts().map((host) => ({ host, status: "alive", heardSecondsAgo: 1 })),
+      hears: async () =>
+        this.#deps.view.hosts().map((host) => ({ host, status: "alive", heardSecondsAgo: 1 })),
       moves: async () => [],
-      probe: async (_, { domain }) => ({ copies: domain.vbds.map(() => ({ kind: "none" })) }),
+      probe: async ({ domain }) => ({ copies: domain.vbds.map(() => ({ kind: "none" })) }),
       differences: async () => [],
-      cpuOffer: async () => undefined,
+      cpu: async () => ({}),
       machines: async () => [],
       points: () => Promise.reject(new Error("a simulated host has no disks")),
-      dialBack: async () => undefined,
+      "dial-back": async () => undefined,
     };
   }
 }

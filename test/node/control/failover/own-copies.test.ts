@@ -62,7 +62,7 @@ function copiesWith(facts: Facts, otherParts: object = {}): OwnCopies {
     },
     nameOf: (host: string) => host,
     living: () => (alpha === undefined ? [] : ["alpha"]),
-    link: { outlook },
+    link: { ask: outlook },
     claimants: () => (adopter === undefined ? [] : [{ host: adopter, generation: 4 }]),
     restarts: { look: () => ({ isUnable }) },
     leases: () => ({ obstacle: async () => leaseObstacle }),
@@ -169,7 +169,7 @@ function betaBeside(
       living: () => ["gamma"],
       labels: { obstacleHere: () => undefined, isInMaintenance: () => gamma.isDrained },
       replicaOn: async () => Number.parseInt(gamma.name, 10),
-      link: { outlook: async () => ({ isBound: false, mayTakeOver: gamma.mayTakeOver }) },
+      link: { ask: async () => ({ isBound: false, mayTakeOver: gamma.mayTakeOver }) },
       pointsOf: async (host: "beta" | "gamma") => ({ points: [points[host]] }),
     },
   );
@@ -219,7 +219,7 @@ test.each([
     {
       living: () => ["gamma"],
       replicaOn: async () => 3,
-      link: { outlook: async () => ({ mayTakeOver: true }) },
+      link: { ask: async () => ({ mayTakeOver: true }) },
       pointsOf: async (host: "beta" | "gamma") => held[host],
     },
   );

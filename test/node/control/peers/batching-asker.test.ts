@@ -20,7 +20,7 @@ function candidate(generation: number, config = "{}"): Candidate {
 async function askersOf(answer: (candidate: Candidate) => Probe) {
   const [alpha, beta] = (await all.make(2)) as [GossipHost, GossipHost];
   alpha.meet([beta]);
-  await serveRequests(beta.network, { probe: async (_, asked) => answer(asked) } as HostAnswers);
+  await serveRequests(beta.network, { probe: async (asked, _) => answer(asked) } as HostAnswers);
   const messages = vi.spyOn(alpha.links, "connect");
   return {
     messages,

@@ -48,15 +48,15 @@ class Host {
     host.links.summonBy(dialBack.summon);
     const unasked = () => Promise.reject(new Error("not asked here"));
     await serveRequests(host.network, {
-      hears: () => [],
+      hears: async () => [],
       moves: unasked,
       facts: unasked,
       probe: unasked,
       differences: unasked,
       machines: unasked,
-      cpuOffer: unasked,
+      cpu: unasked,
       points: unasked,
-      dialBack: dialBack.answer,
+      "dial-back": dialBack.answer,
     });
     await host.network.start();
     return host;
@@ -178,7 +178,7 @@ it("a host cannot make another one dial a third host, or a host that it does not
   for (const host of [alpha, evil]) await edge.links.connect(host.id, HOSTS_PROTOCOL);
   await evil.links.connect(alpha.id, HOSTS_PROTOCOL);
   const signal = AbortSignal.timeout(5_000);
-  const request = { ask: "dial-back", from: edge.id, to: alpha.id } as const;
+  const request = { from: edge.id, to: alpha.id } as const;
   // A host may ask alpha only to have others connect to itself. Here evil asks alpha to make edge connect to a third
   // host, and alpha must refuse.
   await expect(

@@ -24,7 +24,7 @@ function partsWith(
     self: "D",
     isMember: () => true,
     hostName: "delta",
-    asker: { recover: () => Promise.reject(failure), custody },
+    asker: { ask: () => Promise.reject(failure), custody },
     nameOf: (host) => names[host]!,
     living: () => Object.keys(held),
     pointsOf: async () => ({ points: [] }),
@@ -36,7 +36,7 @@ const silent = new Error("connection refused");
 /** These hosts have a copy and are alive, but do not answer in time. */
 function withSlow(copies: readonly string[]): ElsewhereDeps {
   const fail = (): Promise<never> => Promise.reject(silent);
-  return { ...partsWith(silent, copies), asker: { recover: fail, custody: fail }, living: () => copies };
+  return { ...partsWith(silent, copies), asker: { ask: fail, custody: fail }, living: () => copies };
 }
 
 test("if the domain's host is silent, `recover` names the hosts with a copy, and decides nothing", async () => {

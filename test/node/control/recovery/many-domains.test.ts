@@ -59,9 +59,9 @@ async function startWith(count: number, { rival }: { rival?: string } = {}): Pro
   const claimOf = (domain: string): Testimony["claim"] =>
     domain === rival ? { owner: beta.id, generation: 3 } : { owner: alpha.id, generation: 2 };
   await answerRecovery(beta.network, {
-    claims: async (domains) => {
+    claims: async ({ domains }) => {
       costs.questions.push("claims");
-      return domains.map(claimOf);
+      return domains.map((domain) => claimOf(domain) ?? null);
     },
     custody: async (domain) => {
       costs.questions.push(`custody ${domain}`);
@@ -70,7 +70,7 @@ async function startWith(count: number, { rival }: { rival?: string } = {}): Pro
       return { testimony: { ...testimony, claim: claimOf(domain) }, description: undefined };
     },
     chain: async () => [],
-    signed: async (_, certificates) => {
+    signed: async ({ certificates }) => {
       costs.questions.push("signed");
       for (const { certificate } of certificates) told.add(certificate.domain);
       if (told.size === count) isTold.resolve();

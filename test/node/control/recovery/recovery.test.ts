@@ -92,7 +92,7 @@ beforeEach(async () => {
     log: NO_LOG,
     nameOf: (host) => host,
     clock: { nowMs: () => (nowMs += 5000), wallMs: () => nowMs },
-    asker: { custody, yourTurn: async () => [] } as unknown as RecoveryAsker,
+    asker: { custody, ask: async () => ({ did: [] }) } as unknown as RecoveryAsker,
     custody: {
       chain: async () => [],
       completeAll: async () => new Map(),

@@ -36,7 +36,7 @@ async function hostWith(path: string): Promise<CopiesDeps> {
     vbds: [await identified({ ...shape, domain: ID, path, exportToken: "t" })],
     replicas: [{ domain: ID, host: "A", generation: 1, updatedAt: 0, state: "whole" }],
   });
-  const asker = { chain: async () => [], signed: async () => undefined, claims: async () => [] };
+  const asker = { ask: async () => [] as never, claims: async () => [] };
   const sign = () => new Uint8Array(64);
   const custody = new CustodyKeeper({ self: "A", metadata, asker, sign, log: NO_LOG });
   const deps = {
