@@ -11,7 +11,7 @@ import { BackupRuns } from "./backups/backup-runs.ts";
 import { folderBackupHandlers } from "./backups/folder-backups.ts";
 import { LastBackups, lastBackupHandlers } from "./backups/last-backups.ts";
 import { restoreHandlers } from "./backups/restore-methods.ts";
-import { scheduleHandlers } from "./backups/schedule-methods.ts";
+import { noticingContinued, scheduleHandlers } from "./backups/schedule-methods.ts";
 import { checkHandlers } from "./checks/check-methods.ts";
 import { accessHandlers } from "./cluster/access-methods.ts";
 import { allowHandlers } from "./cluster/allow-methods.ts";
@@ -104,6 +104,7 @@ export function apiHandlers(deps: ApiDeps): ApiHandlers {
     ...census.handlers(),
     ...withReplicas,
     ...withBackups,
+    "backup-news": noticingContinued(deps, places, withBackups["backup-news"]),
     ...knownCheckHandlers({ checks, health }, { ...withReplicas, ...withBackups, ...checkHandlers(deps) }),
     ...accessHandlers(deps),
     ...maintainHandlers(deps),

@@ -5,6 +5,7 @@ import { existsSync, mkdirSync, readFileSync, rmSync, writeFileSync } from "node
 import { join } from "node:path";
 import { promisify } from "node:util";
 import { afterAll, beforeAll, expect, test } from "vitest";
+import { withoutOutdated } from "../../node/api/backups/backup-places.ts";
 import type { BackupScheduled, FolderBackup, Restored } from "../../node/contract/api.ts";
 import { localText } from "../../node/system/local-time.ts";
 import { Cluster, type ClusterHost } from "../../testnet/harness/cluster.ts";
@@ -110,6 +111,9 @@ test("the schedule follows its VM, waits for that host's permission, and then re
   expect(readBytesIn(beta)).toBeLessThan(FILL_BYTES / 2);
   const listings = await alpha.call("backups", { domain: "web" });
   expect(listings).toMatchObject([{ hostName: "beta", folder: join(top, "web"), states: [{}, {}] }]);
+  // alpha knows that by itself, so it does not list its own outdated states after the loss of beta.
+  const { id } = await show(alpha);
+  expect(withoutOutdated(await alpha.call("backups-here", { domain: id }))).toEqual([]);
   expect((await sojourn(alpha, "points", "web")).stdout).toContain(
     localText(listings[0]!.states[0]!.takenAt),
   );

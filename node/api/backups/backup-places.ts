@@ -91,11 +91,29 @@ export class BackupPlaces {
     await this.#listings.change((listings) => {
       const before = listings.find((each) => each.folder === folder);
       const isOwn = former === undefined || before?.states.some((state) => pointId(state) === former);
-      const continues = [...(before?.continues ?? []), ...(isOwn ? [] : [former])].slice(-CONTINUED_MAX);
+      // Two hosts may back up the same recovery point, which must not count as outdated then.
+      const continues = [...(before?.continues ?? []), ...(isOwn ? [] : [former])]
+        .filter((id) => id !== newestIn(states))
+        .slice(-CONTINUED_MAX);
       const others = listings.filter((each) => each !== before && this.#deps.placements.view(each.domain));
       const dropped = others.filter((each) => each.domain === domain).slice(0, 1 - FOLDERS_MAX);
       return [...others.filter((each) => !dropped.includes(each)), { domain, folder, states, continues }];
     });
+  }
+
+  /**
+   * Marks this host's listings as outdated if one of `others` continues them. They then stay hidden when that host is gone,
+   * and the folder may have lost their states.
+   */
+  noteContinued(domain: string, others: readonly BackupListing[]): Promise<void> {
+    const continued = new Set(others.flatMap(({ continues }) => continues));
+    return this.#listings.change((listings) =>
+      listings.map((each) => {
+        const newest = newestIn(each.states);
+        if (each.domain !== domain || !continued.has(newest) || each.continues.includes(newest)) return each;
+        return { ...each, continues: [...each.continues, newest].slice(-CONTINUED_MAX) };
+      }),
+    );
   }
 
   listingsOf(domain: string): BackupListing[] {
@@ -109,5 +127,9 @@ export class BackupPlaces {
 /** Leaves out what a host has seen in a shared folder that another host has written since. */
 export function withoutOutdated(listings: readonly BackupListing[]): BackupListing[] {
   const continued = new Set(listings.flatMap(({ continues }) => continues));
-  return listings.filter(({ states }) => !states.slice(-1).some((newest) => continued.has(pointId(newest))));
+  return listings.filter(({ states }) => !continued.has(newestIn(states)));
+}
+
+function newestIn(states: BackupListing["states"]): string {
+  return states.length === 0 ? "" : pointId(states.at(-1)!);
 }

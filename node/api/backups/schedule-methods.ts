@@ -101,6 +101,25 @@ export function scheduleHandlers(
   };
 }
 
+/** Wraps `backup-news`: another host's backup may have continued a folder that this host lists. */
+export function noticingContinued(
+  { reader }: ApiDeps,
+  places: BackupPlaces,
+  plain: ApiHandlers["backup-news"],
+): ApiHandlers["backup-news"] {
+  return async (params, call) => {
+    const result = await plain(params, call);
+    const { domain } = params.record;
+    if (call.caller.kind !== "host" || withoutOutdated(places.listingsOf(domain)).length === 0) return result;
+    // After a failure, as with a host of 0.6.0, the news of the next backup leads here again.
+    await reader
+      .read(call.caller.host, { method: "backups-here", params: { domain } }, ANSWER_MS)
+      .then((listings) => places.noteContinued(domain, listings))
+      .catch(() => undefined);
+    return result;
+  };
+}
+
 /** Changes only what the user has named. Throws USAGE. */
 function changed(before: BackupTerms | undefined, { off: _, ...change }: Change): BackupTerms {
   const { folder, everyMs, at, keep, without = [], quiesce } = { ...before, ...change };
