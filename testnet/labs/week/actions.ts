@@ -1,6 +1,7 @@
 /** Every action of a week. A new feature adds its commands to a file in `actions/`, or a new file to this list. */
 
 import type { Action } from "./action.ts";
+import { BACKUP_SCHEDULE_ACTIONS } from "./actions/backup-schedules.ts";
 import { BACKUP_ACTIONS } from "./actions/backups.ts";
 import { BYSTANDER_ACTIONS } from "./actions/bystanders.ts";
 import { CHECK_ACTIONS, SCHEDULED_CHECK_ACTIONS } from "./actions/checks.ts";
@@ -34,4 +35,5 @@ export const ACTIONS: readonly Action[] = [
   ...MAINTENANCE_ACTIONS,
   ...HANGING_ACTIONS,
   ...FIRE_ACTIONS,
+  ...BACKUP_SCHEDULE_ACTIONS,
 ];

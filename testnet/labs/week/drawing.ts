@@ -64,6 +64,9 @@ export function* drawWeek(drawing: Drawing, present: Present): Generator<Step> {
   yield* ordinaryDays(drawing, present, [before, length]);
   yield* repairs(model);
   yield follow(model, dice);
+  // The schedule has to work wherever the bad day has left the VM.
+  if (model.hasFrequentBackups) yield step(OWNER, "await a backup");
+  if (model.backupSchedule.terms !== undefined) yield command(OWNER, `end backup ${model.vm.name}`);
   if (!drawing.without.includes("check")) {
     yield command(dice.pick(model.up), `check ${model.vm.name}`);
     for (const folder of model.backups.keys()) yield command(OWNER, `check --from ${folder}`);

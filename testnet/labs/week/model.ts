@@ -3,6 +3,7 @@
 import { Bystanders } from "./bystanders.ts";
 import { Choices } from "./choices.ts";
 import { History, type State } from "./history.ts";
+import { type Kept, NOTHING_KEPT } from "./kept-states.ts";
 import type { Chain } from "./layers.ts";
 import { ListedStates } from "./listed-states.ts";
 import { Placement } from "./placement.ts";
@@ -18,8 +19,8 @@ export const ROOT_DISK = "root";
 /** `isThrottled`: its bandwidth is so low that no recovery point need arrive. */
 export type Schedule = { everySeconds: number; isThrottled: boolean };
 
-/** Whether the next recovery point comes soon enough to wait for it. */
-export function isFast({ everySeconds }: Schedule): boolean {
+/** Whether the next recovery point or backup comes soon enough to wait for it. */
+export function isFast({ everySeconds }: Pick<Schedule, "everySeconds">): boolean {
   return everySeconds <= 10;
 }
 
@@ -44,8 +45,16 @@ export type Vm = {
   stay: number;
 };
 
-/** A backup folder or an export file, and the instant that it names. */
-export type Saved = { state: State; at: string };
+/** A backup folder or an export file, and the instant that it names. A folder has `kept` from its first `--keep` on. */
+export type Saved = { state: State; at: string; kept?: Kept };
+
+export type BackupSchedule = {
+  /** Undefined while the VM has no schedule. */
+  terms: { everySeconds: number; keep: string } | undefined;
+  /** The states in its folder. They stay when it ends. */
+  kept: Kept;
+  endedAtMs: number;
+};
 
 /** Writes that the VM has lost, and that a host has to keep until the operator gives them up. */
 export type Rescued = {
@@ -105,6 +114,7 @@ export class Model {
   /** The state of each former owner's disks, and of each imported copy. A host's first recovery point ends its entry. */
   readonly leftOn: Map<string, State> = new Map();
   readonly backups: Map<string, Saved> = new Map();
+  readonly backupSchedule: BackupSchedule = { terms: undefined, kept: NOTHING_KEPT, endedAtMs: Infinity };
   readonly exports: Map<string, Saved> = new Map();
   /** What was true when a host's data folder was saved. */
   readonly savedFolders: Map<string, { vm: Vm; state: State; left: State | undefined }> = new Map();
@@ -186,6 +196,12 @@ export class Model {
 
   get isRunning(): boolean {
     return this.hasOwner && this.vm.state === "running";
+  }
+
+  /** Whether a scheduled backup may come at any moment. */
+  get hasFrequentBackups(): boolean {
+    const { terms } = this.backupSchedule;
+    return terms !== undefined && isFast(terms);
   }
 
   /** Whether the host is up and has space. */

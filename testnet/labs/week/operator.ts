@@ -3,7 +3,7 @@
 import type { DomainDetail, Protection } from "../../../node/contract/api.ts";
 import type { Output } from "../../harness/terminal.ts";
 import { Dice } from "./dice.ts";
-import { farTyping, typeFar } from "./far-typing.ts";
+import { FarTyping } from "./far-typing.ts";
 import { Fault, type FaultKind } from "./fault.ts";
 import { Guest } from "./guest.ts";
 import type { Model } from "./model.ts";
@@ -39,14 +39,16 @@ export class Operator {
   remedies: Remedy[] = [];
   /** What the commands of the last step have printed. */
   outputs: { step: Step; output: Output }[] = [];
-  /** This step is typed on another host if it can be. `turn` chooses that host. */
-  far: { step: Step; turn: number } | undefined;
+  readonly far: FarTyping;
+  /** A step is being carried out. The commands of the checks after it are all typed on their own hosts. */
+  isActing = false;
   readonly #known: ReadonlySet<FaultKind>;
 
   constructor({ site, model, known }: OperatorParts) {
     this.site = site;
     this.model = model;
     this.#known = known;
+    this.far = new FarTyping(site, model);
     this.guest = new Guest({ site, model, dice: new Dice("guest") });
   }
 
@@ -60,14 +62,9 @@ export class Operator {
     step: Step | Remedy,
     { mustWork = false, isExcused, codes = [0], env }: Typing = {},
   ): Promise<Output> {
-    const far =
-      step === this.far?.step && env === undefined
-        ? await farTyping(this.site, this.model, step, this.far.turn)
-        : undefined;
+    const far = this.isActing && env === undefined ? await this.far.choose(step) : undefined;
     if (far !== undefined) this.note(`typed on ${far.host}: sojourn ${far.args.join(" ")}`);
-    const output = await (far
-      ? typeFar(this.site, step, far)
-      : this.site.type(step.host, step.words.slice(1), env));
+    const output = await (far ? this.far.type(far) : this.site.type(step.host, step.words.slice(1), env));
     const { code, text } = output;
     this.note(`${lineOf(step)}\n${text.trimEnd()}\n[exit code ${code}]`);
     this.outputs.push({ step, output });

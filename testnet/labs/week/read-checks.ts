@@ -17,6 +17,8 @@ export class ReadChecks {
   readonly #reasons = new ReadReasons();
   /** The VM after the last check, and the numbers of commands and moves until then. */
   #last: { vm: Vm; commands: number; moves: number };
+  /** The schedule's folder after the last check, and whether a run may have been at work then. */
+  #scheduled = { listText: "", isFrequent: false };
 
   constructor(operator: Operator) {
     this.#operator = operator;
@@ -32,6 +34,9 @@ export class ReadChecks {
     const last = this.#last;
     const arrivals = model.arrivals.slice(last.moves);
     const { protection = [] } = reports.get(vm.owner)?.detail ?? {};
+    const before = this.#scheduled;
+    const now = { listText: model.backupSchedule.kept.listText, isFrequent: model.hasFrequentBackups };
+    this.#scheduled = now;
     const reasons = this.#reasons.after({
       steps: [{ ...step, hasFailed: false }].filter(isNoCommand).concat(commands.slice(last.commands)),
       owners: [last.vm.owner, ...arrivals],
@@ -40,6 +45,7 @@ export class ReadChecks {
       pointsAtMs: new Map(
         protection.map(({ hostName, point }) => [hostName, point ? Date.parse(point.at) : 0]),
       ),
+      hasScheduledRun: before.isFrequent || now.isFrequent || before.listText !== now.listText,
       endMs: Date.now(),
     });
     this.#last = { vm: structuredClone(vm), commands: commands.length, moves: model.arrivals.length };

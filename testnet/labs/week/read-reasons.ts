@@ -18,6 +18,8 @@ export type Happenings = {
   troubles: ReadonlyMap<string, string>;
   /** When each replica's newest recovery point was taken. */
   pointsAtMs: ReadonlyMap<string, number>;
+  /** A schedule may have made a backup on the VM's host. */
+  hasScheduledRun?: boolean;
   endMs: number;
 };
 
@@ -72,6 +74,12 @@ export class ReadReasons {
       // A hard link changes the times of a backup's images.
       if (verbOf(step) === "keep") this.#forgetBackups(HOSTS);
       if (!this.#noteBackup(step)) reasons.set(step.host, "a backup whose changes are not known");
+    }
+
+    // The week does not see each run, and each one takes the place of a tracked backup.
+    if (happened.hasScheduledRun) {
+      for (const host of owners) if (!reasons.has(host)) reasons.set(host, "a scheduled backup");
+      this.#forgetBackups(owners);
     }
 
     // A backup may have come before the step's reason.

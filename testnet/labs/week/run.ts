@@ -11,6 +11,7 @@ import { buildPackage } from "../../harness/executable.ts";
 import { RELEASE_CHOICES, type Releases, unpackLibvirt } from "../../hosts/libvirt/host-root.ts";
 import { libvirtLacks } from "../../hosts/libvirt/libvirt-hosts.ts";
 import { qemuPackages } from "../../hosts/qemu/packages.ts";
+import type { FarCounts } from "./far-typing.ts";
 import { FAULT_KINDS, type FaultKind } from "./fault.ts";
 import { LibvirtSites } from "./libvirt/sites.ts";
 import { checkLibvirtStep } from "./libvirt/week.ts";
@@ -129,6 +130,10 @@ function listOf(done: readonly Done[]): string[] {
   });
 }
 
+function farText({ far, forwardable }: FarCounts): string {
+  return `${far} of ${forwardable} commands that can be forwarded were typed on another host`;
+}
+
 function print({ name, kind, message, list, logs }: Failure): void {
   say(
     `${name} FAILS (${kind}): ${message.trim()}\n${list.map((line) => `    ${line}\n`).join("")}  logs: ${logs}`,
@@ -158,23 +163,26 @@ const startedAtMs = performance.now();
 const failures = new Map<Failure, Step[]>();
 const counts: Record<string, { worked: number; failed: number; asRemedy: number }> = {};
 const read = { bytes: 0, checkedBytes: 0, wholeDisks: 0 };
+const typedFar: FarCounts = { forwardable: 0, far: 0 };
 let passed = 0;
 
 async function work(): Promise<void> {
   while (queue.length > 0 && performance.now() - startedAtMs < (options.for ?? Infinity)) {
     const { name, plan } = queue.shift()!;
     const sinceMs = performance.now();
-    const { done, fault, logs, transcript, reads } = await sites.run(plan, { keepsLogs: true });
+    const { done, fault, logs, transcript, reads, far } = await sites.run(plan, { keepsLogs: true });
     for (const { typed, code, isRemedy } of done.flatMap((each) => [each, ...(each.followed ?? [])])) {
       const count = (counts[verbOf(typed)] ??= { worked: 0, failed: 0, asRemedy: 0 });
       count[code === 0 ? "worked" : "failed"]++;
       if (isRemedy) count.asRemedy++;
     }
     for (const key of ["bytes", "checkedBytes", "wholeDisks"] as const) read[key] += reads?.[key] ?? 0;
+    for (const key of ["forwardable", "far"] as const) typedFar[key] += far?.[key] ?? 0;
     if (options.verbose) say(transcript);
     if (fault === undefined) {
       passed++;
-      say(`${name} passes: ${done.length} steps, ${formatDuration(performance.now() - sinceMs)}`);
+      const time = formatDuration(performance.now() - sinceMs);
+      say(`${name} passes: ${done.length} steps, ${time}${far ? `; ${farText(far)}` : ""}`);
       for (const step of "steps" in plan ? plan.steps : [])
         if (!done.some((each) => each.step === step)) say(`  not possible, and skipped: ${lineOf(step)}`);
       continue;
@@ -203,6 +211,7 @@ const summary = {
   seconds,
   sites: sites.started,
   read,
+  typedFar,
 };
 if (options.json)
   process.stdout.write(`${JSON.stringify({ ...summary, steps: counts, failures: [...failures.keys()] })}\n`);
@@ -221,6 +230,7 @@ else {
     say(
       `read: ${formatSize(read.bytes)}, with ${read.wholeDisks} whole disks; ${formatSize(read.checkedBytes)} more for checks`,
     );
+  if (!options.libvirt) say(farText(typedFar));
   say(`ways out by the printed remedies: ${share(FOLLOW, "without a copy in reach")}`);
   say(
     `${passed} passed, ${failures.size} failed, ${summary.notBegun} not begun; ${seconds} s, ${sites.started} clusters`,

@@ -12,7 +12,18 @@ import { checkLayersIn } from "./layers.ts";
 /** `at` is the instant that the files name. */
 export type SavedFiles = { contents: Contents; at: string };
 
-type BackupList = { name: string; takenAt?: string; vbds: { name: string; file: string }[] };
+type Image = { name: string; file: string };
+export type SavedState = { point: string; at: string; vbds: readonly Image[] };
+
+type ListedState = { point?: string; takenAt?: string; vbds: Image[] };
+/** A list with `history` calls its images `disks`. */
+type BackupList = Omit<ListedState, "vbds"> & {
+  name: string;
+  vbds?: Image[];
+  disks?: Image[];
+  history?: { states: ListedState[] };
+  next?: ListedState;
+};
 
 type Piece = { vbd: number; runs: Run[]; zeroes: Run[]; isPacked?: boolean; bytes: number };
 type Run = [first: number, count: number];
@@ -50,13 +61,23 @@ function inScratch<T>(use: (folder: string) => T): T {
 }
 
 export function readBackup(folder: string): SavedFiles & { name: string } {
-  const { name, takenAt, vbds } = JSON.parse(readFileSync(join(folder, "backup.json"), "utf8")) as BackupList;
+  const list = JSON.parse(readFileSync(join(folder, "backup.json"), "utf8")) as BackupList;
+  const { name, takenAt, vbds = list.disks! } = list;
   if (takenAt === undefined) throw new Error("backup.json names no instant");
   return {
     contents: readImages(vbds.map(({ name, file }) => ({ name, path: join(folder, file) }))),
     at: takenAt,
     name,
   };
+}
+
+/** Returns the states that the text of a `backup.json` names. The images' state is the last one. */
+export function statesIn(listText: string): SavedState[] {
+  const list = JSON.parse(listText) as BackupList;
+  const newest = list.next ?? { ...list, vbds: list.vbds ?? list.disks! };
+  return [...(list.history?.states ?? []), newest].flatMap(({ point, takenAt: at, vbds }) =>
+    point === undefined || at === undefined ? [] : { point, at, vbds },
+  );
 }
 
 /** Reads an export that is not encrypted. */

@@ -35,6 +35,8 @@ import { HOSTS } from "./model.ts";
 import { ReadLog } from "./read-log.ts";
 
 export const BACKUP_DISK = "usb";
+/** The folder of the schedule of backups. No other backup goes there. */
+export const SCHEDULED: string = `${BACKUP_DISK}/scheduled`;
 /** The folder of a host's own disk in which the operator has forgotten to mount the backup disk. */
 export const UNMOUNTED = "unmounted";
 /** The folder of a host's disk with the operator's own images. */

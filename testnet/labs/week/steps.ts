@@ -26,7 +26,14 @@ export function command(host: string, args: string): Step {
 
 /** Returns the words that select the step's action, such as "sojourn stop" or "lose". */
 export function verbOf({ words }: Step): string {
+  if (words[1] === "backup" && words.includes("--every")) return "sojourn backup --every";
+  if (words[0] === "sojourn" && words[1] === "end") return words.slice(0, 3).join(" ");
   return words.slice(0, words[0] === "sojourn" || words[0] === "virsh" ? 2 : 1).join(" ");
+}
+
+/** Returns the position of the word that names the VM, in a command that names one. */
+export function vmIndexOf({ words }: Step): number {
+  return words[1] === "end" ? 3 : 2;
 }
 
 /** Returns the word after an option; undefined if the step lacks the option. */

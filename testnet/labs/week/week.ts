@@ -8,9 +8,11 @@ import { suitsPause } from "./actions/maintenance.ts";
 import { ACTIONS } from "./actions.ts";
 import { checkData, checkListedPoints } from "./data-checks.ts";
 import { type Drawing, drawWeek } from "./drawing.ts";
+import type { FarCounts } from "./far-typing.ts";
 import { eventually, Fault, type FaultKind } from "./fault.ts";
 import { isReading } from "./follower.ts";
 import { IDLE_GUEST } from "./guest.ts";
+import { checkHistories } from "./history-checks.ts";
 import { makeChain } from "./layers.ts";
 import { checkListedStates } from "./listed-states.ts";
 import { HOSTS, Model, NAMES, ROOT_DISK, type Vm } from "./model.ts";
@@ -20,7 +22,7 @@ import type { Remedy } from "./remedies.ts";
 import { checkReports, type Reports } from "./report-checks.ts";
 import { BACKUP_DISK, IMAGES, type Site } from "./site.ts";
 import { checkSoundCopies } from "./sound-copies.ts";
-import { FOLLOW, lineOf, OWNER, REMEDY, type Step, verbOf } from "./steps.ts";
+import { FOLLOW, lineOf, OWNER, REMEDY, type Step, verbOf, vmIndexOf } from "./steps.ts";
 import { canFollow, findWayOut, newestBackup } from "./way-out.ts";
 
 export type Plan = Drawing | { steps: readonly Step[] };
@@ -35,7 +37,13 @@ export type Done = {
   followed?: Done[];
 };
 
-export type Outcome = { done: Done[]; fault?: Fault; transcript: string; reads?: ReadCounts };
+export type Outcome = {
+  done: Done[];
+  fault?: Fault;
+  transcript: string;
+  reads?: ReadCounts;
+  far?: FarCounts;
+};
 
 /** `status` exits with 1 if something is urgent, and `recover` with 4 if the operator has to decide. */
 const READING_CODES: Readonly<Record<string, readonly number[]>> = { status: [0, 1], recover: [0, 4] };
@@ -92,6 +100,7 @@ export class Week {
     return {
       done: this.#done,
       reads: this.#reads.counts,
+      far: operator.far.counts,
       ...(fault && { fault }),
       transcript: `${operator.transcript.join("\n")}\n`,
     };
@@ -102,6 +111,7 @@ export class Week {
     const { site, model, domain } = this.#operator;
     if (model.down.size + model.formerIds.size > 0 || model.isInDoubt) return false;
     if (model.hasScheduledChecks || model.neighbours.size + model.placement.labelled.size > 0) return false;
+    if (model.backupSchedule.terms !== undefined) return false;
     site.clear();
     for (const host of [model.vm.owner, ...model.others]) {
       // Both fail on a host that has nothing of the VM. The check below decides.
@@ -144,12 +154,11 @@ export class Week {
     operator.note(`--- ${lineOf(typed)} (after write ${operator.model.history.present.number})`);
     operator.remedies = [];
     this.#offers = [];
-    // Every second step is typed on a host that does not have the VM.
-    const turn = this.#done.length / 2;
-    operator.far = Number.isInteger(turn) ? { step: typed, turn } : undefined;
+    operator.isActing = true;
     const firstLine = operator.transcript.length;
     if (verbOf(typed) === FOLLOW) await this.#follow(done);
     else done.code = (await this.#act(typed))?.code ?? 0;
+    operator.isActing = false;
     const hasFailed = operator.outputs.some(({ step, output }) => output.code !== 0 && !isReading(step));
     const output = operator.transcript.slice(firstLine).join("\n");
     // Without a quorum, the guest is suspended or may not boot. The model has no such state.
@@ -157,6 +166,7 @@ export class Week {
     const reports = await checkReports(operator);
     const printed = [...operator.remedies];
     await checkData(operator, reports);
+    await checkHistories(operator);
     const commands = [done, ...(done.followed ?? [])].map((each) => each.typed);
     await checkSoundCopies(operator, { typed: commands, printed: output });
     await this.#checkStates(typed, reports);
@@ -234,9 +244,11 @@ export class Week {
   }
 
   /** Puts in the VM's present host and name. */
-  #resolved({ host, words }: Step): Step {
+  #resolved(given: Step): Step {
+    const { host, words } = given;
     const { vm } = this.#operator.model;
-    const isName = (word: string, index: number): boolean => index === 2 && NAMES.includes(word);
+    const isName = (word: string, index: number): boolean =>
+      index === vmIndexOf(given) && NAMES.includes(word);
     return {
       host: host === OWNER ? vm.owner : host,
       words: words.map((word, index) => (isName(word, index) ? vm.name : word)),

@@ -7,9 +7,11 @@ import { type Action, isUsuallyPossible } from "../action.ts";
 import { filesOn, statesOn, withPoint } from "../copies.ts";
 import { eventually } from "../fault.ts";
 import { includes, type State } from "../history.ts";
+import { expectThinned, readKept } from "../history-checks.ts";
+import { KEEP_RULES, type Kept, NOTHING_KEPT, withRule } from "../kept-states.ts";
 import type { Operator } from "../operator.ts";
 import { readBackup, readExport } from "../saved-files.ts";
-import { BACKUP_DISK, UNMOUNTED } from "../site.ts";
+import { BACKUP_DISK, SCHEDULED, UNMOUNTED } from "../site.ts";
 import { command, OWNER, optionOf, step } from "../steps.ts";
 import { hasFastReplica, untilNextPoints } from "./replication.ts";
 
@@ -28,9 +30,12 @@ const backup: Action = {
     const own = host === OWNER ? model.vm.owner : host;
     const folder = dice.chance(model.full.has(own) ? 0.6 : 0.03) ? `${own}/${UNMOUNTED}` : dice.pick(FOLDERS);
     const point = host !== OWNER && dice.chance(0.15) ? `--point @${dice.below(3)}` : "";
-    return command(host, `backup ${model.vm.name} --to ${folder} ${point}`);
+    const hasRule = model.backups.get(folder)?.kept !== undefined;
+    const keep = dice.chance(hasRule ? 0.2 : 0.5) ? `--keep ${dice.pick(KEEP_RULES)}` : "";
+    return command(host, `backup ${model.vm.name} --to ${folder} ${point} ${keep}`);
   },
-  isPossible: (model, step) => isUsuallyPossible(model, step) && step.words.includes("--to"),
+  isPossible: (model, step) =>
+    isUsuallyPossible(model, step) && ![undefined, SCHEDULED].includes(optionOf(step, "--to")),
   async run(operator, given) {
     const { model, site, guest } = operator;
     const { host } = given;
@@ -49,14 +54,19 @@ const backup: Action = {
       model.vm.schedules.has(host) &&
       newest !== undefined;
     const mustWork = hasRoom && (isNewest || (isFirst && !model.tampered.has(host)));
+    const keep = optionOf(step, "--keep");
+    const known = last?.kept ?? (keep === undefined ? undefined : await keptBefore(operator, folder));
     const { code, stderr, text } = await guest.writeDuring(
       operator.type(step, { mustWork, isExcused: isReplaced }),
     );
+    // A backup that has failed may have left its rule in the folder.
+    if (code !== 0 && last && known) model.backups.set(folder, { ...last, kept: withRule(known, keep) });
     if (code !== 0) return;
 
     const { contents, at } = readBackup(site.path(folder));
     const state = model.history.expect(`${folder}, of ${at},`, contents, model.history.at(at));
-    model.backups.set(folder, { state, at });
+    const kept = known && (await readKept(operator, folder, keep ? { ...known, rules: [keep] } : known));
+    model.backups.set(folder, { state, at, ...(kept && { kept: expectThinned(operator, folder, kept) }) });
     const expectNew = (isNew: boolean, truth: string): void =>
       operator.expect(
         isNew,
@@ -76,6 +86,11 @@ const backup: Action = {
     await eventually(() => checkLastBackup(operator, { host, at }));
   },
 };
+
+/** A folder's first `--keep` makes an older state of its backup. */
+async function keptBefore(operator: Operator, folder: string): Promise<Kept> {
+  return operator.model.backups.has(folder) ? readKept(operator, folder) : NOTHING_KEPT;
+}
 
 /** The host that has made a backup, and the VM's host, report it as the last one, or a newer one. */
 async function checkLastBackup(

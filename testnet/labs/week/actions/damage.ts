@@ -53,6 +53,8 @@ const rot: Action = {
   isPossible(model, step) {
     // The step may move the VM to any host.
     if (model.placement.hasRule) return false;
+    // A scheduled backup may copy or mend the damage at any moment.
+    if (model.hasFrequentBackups) return false;
     const place = optionOf(step, "in");
     return (
       isCheckable(model) && (place === undefined || model.backups.has(place) || model.exports.has(place))
@@ -159,11 +161,18 @@ async function afterDamageOfBackup(operator: Operator, step: Step, harm: Damage)
   const folder = optionOf(step, "in")!;
   const check = command(owner, `check --from ${folder}`);
   const restore = command(owner, `restore ${name} --from ${folder} --as second`);
-  if (optionOf(step, "then") === "restore") await use(operator, restore);
+  const hasHistory = operator.model.backups.get(folder)!.kept !== undefined;
+  if (optionOf(step, "then") === "restore") {
+    await use(operator, restore);
+    // The oldest state needs all undo logs.
+    if (hasHistory) await use(operator, { host: owner, words: [...restore.words, "--point", "@99:time"] });
+  }
   const isFound = !(await operator.succeeds(check));
   expectFound(operator, harm, isFound);
   if (!isFound) await act(operator, restore);
-  await act(operator, command(owner, `backup ${name} --to ${folder} --check --replace-newer`));
+  // The VM cannot mend a block that only an older state has.
+  const keep = hasHistory && isFound ? "--keep 1" : "";
+  await act(operator, command(owner, `backup ${name} --to ${folder} --check --replace-newer ${keep}`));
   await operator.type(check, { mustWork: true });
 }
 

@@ -5,9 +5,12 @@ import { resolve } from "node:path";
 import { type Action, isUsuallyPossible } from "../action.ts";
 import { adoptSettings, filesOn, statesOn, withPoint } from "../copies.ts";
 import { includes, type State } from "../history.ts";
-import { HOSTS } from "../model.ts";
+import { readScheduled } from "../history-checks.ts";
+import { type Kept, meantBy, spelled } from "../kept-states.ts";
+import { HOSTS, type Model } from "../model.ts";
 import type { Operator, Typing } from "../operator.ts";
 import { readBackup, readImages } from "../saved-files.ts";
+import { SCHEDULED } from "../site.ts";
 import { command, OWNER, optionOf, type Step } from "../steps.ts";
 
 const SECOND_NAME = "second";
@@ -16,11 +19,15 @@ const restore: Action = {
   verb: "sojourn restore",
   weight(model) {
     const { hasOwner, backups, vm } = model;
-    if (!hasOwner || backups.size + vm.schedules.size === 0) return 0;
+    if (!hasOwner || backups.size + vm.schedules.size + datedFolders(model).length === 0) return 0;
     return model.isWell(vm.owner) ? 7 : 1;
   },
-  draw({ backups, vm, up }, dice) {
+  draw(model, dice) {
+    const { backups, vm, up } = model;
+    const dated = (folder: string): string =>
+      `--from ${folder} --point @${dice.pick([0, 1, 1, 2, 9])}${dice.pick(["", "", ":time", ":time", ":day"])}`;
     const source = dice.pick([
+      ...datedFolders(model).flatMap((folder) => [dated(folder), dated(folder)]),
       ...[...backups.keys()].map((folder) => `--from ${folder}`),
       ...[...vm.schedules.keys()].map((host) => `--point @${dice.below(3)} --on ${host}`),
     ]);
@@ -45,15 +52,15 @@ const restore: Action = {
     if (!model.hasOwner) return restoreLost(operator, given, {});
     // An operator who follows a remedy answers the question with yes.
     const agreed = "source" in given ? { ...given, words: [...given.words, "--yes"] } : given;
-    const { step, times, isReplaced } = await withPoint(operator, agreed, keeper ?? vm.owner);
-    const candidates =
-      keeper === undefined ? statesInFolder(operator, step) : times.flatMap((at) => history.at(at));
+    const { step, candidates, candidatesAfter, isExcused } = await (keeper === undefined
+      ? fromFolder(operator, agreed)
+      : fromPoint(operator, agreed, keeper));
     const isIntact = keeper === undefined || !model.tampered.has(keeper);
     // A host sends its recovery points only to the VM's owner.
     const mayRead = keeper === undefined || [keeper, vm.owner].includes(step.host);
     const mustWork = candidates.length > 0 && isIntact && mayRead && model.isWell(step.host);
-    const typing = { mustWork, isExcused: isReplaced };
-    if (step.words.includes("--as")) return restoreAsNew(operator, step, { candidates, typing });
+    const typing = { mustWork, isExcused };
+    if (step.words.includes("--as")) return restoreAsNew(operator, step, { candidatesAfter, typing });
 
     const isAgreed = step.words.includes("--yes");
     const sinceMs = Date.now();
@@ -63,7 +70,7 @@ const restore: Action = {
     const state = history.expect(
       "the restored VM",
       (await filesOn(operator, vm.owner)) ?? new Map(),
-      candidates,
+      await candidatesAfter(),
     );
     if (!includes(state, history.present))
       model.rescued.push({ host: vm.owner, state: history.present, why: "what a restore has replaced" });
@@ -75,6 +82,53 @@ const restore: Action = {
     Object.assign(vm, { name, schedules, hasFailover });
   },
 };
+
+/** What a restore reads. */
+type Source = {
+  /** With the real name of the state. */
+  step: Step;
+  /** The states that the step may mean; none if it is to be refused. */
+  candidates: readonly State[];
+  /** The same after the command. A schedule may have added a state meanwhile. */
+  candidatesAfter(): Promise<readonly State[]>;
+  isExcused(): Promise<boolean>;
+};
+
+async function fromPoint(operator: Operator, given: Step, keeper: string): Promise<Source> {
+  const { step, times, isReplaced } = await withPoint(operator, given, keeper);
+  const candidates = times.flatMap((at) => operator.model.history.at(at));
+  return { step, candidates, candidatesAfter: async () => candidates, isExcused: isReplaced };
+}
+
+async function fromFolder(operator: Operator, given: Step): Promise<Source> {
+  const { model } = operator;
+  const [folder, wanted] = [optionOf(given, "--from")!, optionOf(given, "--point")];
+  const keptNow = async (): Promise<Kept["states"]> =>
+    (folder === SCHEDULED ? await readScheduled(operator) : model.backups.get(folder)?.kept)?.states ?? [];
+  const before = await keptNow();
+  const point = wanted && spelled(wanted, before);
+  const meantIn = (states: Kept["states"]): State[] => {
+    const meant = point === undefined ? states.at(-1) : meantBy(point, states);
+    return meant === undefined ? [] : [model.history.find(meant.state.contents)!];
+  };
+  const candidates =
+    point === undefined && before.length === 0 ? statesInFolder(operator, given) : meantIn(before);
+  const isBusy = (): boolean =>
+    folder === SCHEDULED && operator.outputs.at(-1)!.output.text.includes("uses the folder now");
+  return {
+    step: { ...given, words: given.words.map((word) => (word === wanted ? point! : word)) },
+    candidates,
+    candidatesAfter: async () => [...candidates, ...meantIn(await keptNow())],
+    // A run has the folder's lock, or has dropped the state.
+    isExcused: async () => isBusy() || (before.length > 0 && meantIn(await keptNow()).length === 0),
+  };
+}
+
+/** Returns the folders with a rule for older states. */
+function datedFolders({ backups, backupSchedule }: Model): string[] {
+  const own = [...backups].filter(([, { kept }]) => kept !== undefined).map(([folder]) => folder);
+  return backupSchedule.kept.states.length > 0 ? [...own, SCHEDULED] : own;
+}
 
 /** Brings back a VM that no host has any more. It may get a new id, which no copy on a host knows. */
 export async function restoreLost(operator: Operator, step: Step, typing: Typing): Promise<void> {
@@ -103,7 +157,10 @@ export async function restoreLost(operator: Operator, step: Step, typing: Typing
   model.savedFolders.clear();
   model.isInDoubt = false;
   model.wasThrottled = false;
-  model.placement.adopt(await operator.show(host));
+  const detail = await operator.show(host);
+  model.placement.adopt(detail);
+  // The schedule is in no backup. Only a VM that keeps its id may still have it.
+  if (detail.backupSchedule === undefined) model.backupSchedule.terms = undefined;
   await adoptSettings(operator);
 }
 
@@ -121,11 +178,11 @@ function statesInFolder({ site, model }: Operator, step: Step): State[] {
 async function restoreAsNew(
   operator: Operator,
   step: Step,
-  { candidates, typing }: { candidates: readonly State[]; typing: Typing },
+  { candidatesAfter, typing }: Pick<Source, "candidatesAfter"> & { typing: Typing },
 ): Promise<void> {
   if (!(await operator.succeeds(step, typing))) return;
   const { vbdFiles = [] } = await operator.site.call(step.host, "show", { domain: SECOND_NAME });
-  operator.model.history.expect("the new VM", readImages(vbdFiles), candidates);
+  operator.model.history.expect("the new VM", readImages(vbdFiles), await candidatesAfter());
   await operator.type(command(step.host, `destroy ${SECOND_NAME} --purge --only-copy`), { mustWork: true });
   operator.remedies = [];
 }
