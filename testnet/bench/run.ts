@@ -1,5 +1,6 @@
 /** `npm run bench -- NAME [options]`: compares two or more ways of doing the same thing, in one run on one machine. */
 
+import { runBackups } from "./backups.ts";
 import { runBusy } from "./busy.ts";
 import { runGuestIo } from "./guest-io.ts";
 import { runLibvirt } from "./libvirt.ts";
@@ -14,6 +15,7 @@ import { runWayBack } from "./way-back.ts";
 import { runXenTracker } from "./xen-tracker.ts";
 
 const BENCHES: Record<string, (args: readonly string[]) => Promise<boolean>> = {
+  backups: runBackups,
   busy: runBusy,
   "guest-io": runGuestIo,
   libvirt: runLibvirt,
