@@ -10,7 +10,7 @@ import { type List, part } from "./client.ts";
 import { CopyHintButton, PowerButton } from "./commands.tsx";
 import { Disk } from "./disk.tsx";
 import { FarMoves, FarPower } from "./far.tsx";
-import { LastBackupFact } from "./last-backup.tsx";
+import { BackupFacts } from "./last-backup.tsx";
 import { FailoverFacts, Replication } from "./replication.tsx";
 import { now, useResource } from "./resources.ts";
 import { linkTo } from "./router.ts";
@@ -165,7 +165,7 @@ function Facts({ domain, isHere }: { domain: DomainDetail; isHere: boolean }) {
           )}
         </dd>
         <FailoverFacts domain={domain} />
-        <LastBackupFact backup={domain.backup} />
+        <BackupFacts domain={domain} />
         <dt>Id</dt>
         <dd class="mono">{id}</dd>
       </dl>

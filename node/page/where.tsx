@@ -7,6 +7,7 @@ import type { DomainRow, MemberRow, Migration, ReplicaSummary } from "../contrac
 import { isFormer, unusableNames } from "../contract/former-hosts.ts";
 import type { List } from "./client.ts";
 import { found, NothingFound } from "./find.tsx";
+import { LastBackupCell, useLastBackups } from "./last-backup.tsx";
 import { Bar, Mark } from "./marks.tsx";
 import { leftOf, shareOf } from "./migrations.ts";
 import type { Moves } from "./moving.tsx";
@@ -59,6 +60,7 @@ type TableProps = {
 };
 
 function AsTable({ rows, columns, domains, unusable, moves }: TableProps) {
+  const backups = useLastBackups();
   return (
     <table class="where">
       <thead>
@@ -70,6 +72,7 @@ function AsTable({ rows, columns, domains, unusable, moves }: TableProps) {
               <small class={isSilent(host) ? "warn" : ""}>{wordOf(host)}</small>
             </th>
           ))}
+          {backups && <th scope="col">Last backup</th>}
         </tr>
       </thead>
       <tbody>
@@ -83,6 +86,7 @@ function AsTable({ rows, columns, domains, unusable, moves }: TableProps) {
                 <Cell row={row} host={host} move={moves.get(row.id)} />
               </td>
             ))}
+            {backups && <LastBackupCell backup={backups.get(row.id)} />}
           </tr>
         ))}
       </tbody>
@@ -97,6 +101,7 @@ function AsTable({ rows, columns, domains, unusable, moves }: TableProps) {
               />
             </td>
           ))}
+          {backups && <td />}
         </tr>
       </tfoot>
     </table>
@@ -104,6 +109,7 @@ function AsTable({ rows, columns, domains, unusable, moves }: TableProps) {
 }
 
 export function AsText({ rows, moves }: { rows: readonly DomainRow[]; moves: Moves }) {
+  const backups = useLastBackups();
   return (
     <table class="stack">
       <thead>
@@ -111,6 +117,7 @@ export function AsText({ rows, moves }: { rows: readonly DomainRow[]; moves: Mov
           <th scope="col">VM</th>
           <th scope="col">Is on</th>
           <th scope="col">Replicas</th>
+          {backups && <th scope="col">Last backup</th>}
         </tr>
       </thead>
       <tbody>
@@ -126,6 +133,7 @@ export function AsText({ rows, moves }: { rows: readonly DomainRow[]; moves: Mov
             <td class="quiet" data-before="replicas: ">
               {row.replicas.map((copy) => `${copy.hostName} (${nounOf(copy)})`).join(", ") || "none"}
             </td>
+            {backups && <LastBackupCell backup={backups.get(row.id)} />}
           </tr>
         ))}
       </tbody>

@@ -97,10 +97,14 @@ describe.skipIf(LACKING !== undefined)(
         const rows = await alpha.call("points", { domain: "web" });
         return rows.find(({ hostName, kept = [] }) => hostName === "beta" && kept.length > 1);
       });
-      const backup = ["backup", "web", "--to", join(cluster.folder, "backup")];
+      const fact = (name: string) => page.locator(`dt:text-is("${name}") + dd`);
+      expect(await fact("Last backup").innerText()).toBe("never");
+      expect(await fact("Backup schedule").innerText()).toBe("none");
+      const folder = join(cluster.folder, "backup");
+      const backup = ["backup", "web", "--to", folder, "--every", "1d", "--keep", "7d,4w"];
       expect(await sojourn(alpha, ...backup)).toMatchObject({ code: 0 });
-      await page.reload();
-      await page.getByText(/ old, made on alpha$/).waitFor();
+      await fact("Last backup").getByText(/ old, made on alpha$/).waitFor();
+      await fact("Backup schedule").getByText(`to ${folder} every day; keeps 7d,4w; next run: `).waitFor();
       const row = page.getByRole("row", { name: /^beta every/ });
       await row.getByText(/^booted today/).waitFor();
       await row.getByText(/^\d points kept$/).click();
@@ -108,7 +112,12 @@ describe.skipIf(LACKING !== undefined)(
       expect(await barriersOf(tab)).toEqual([]);
 
       await page.getByRole("link", { name: "Overview" }).last().click();
-      await page.getByRole("row", { name: /^web runs.* replica.* old copy/ }).waitFor();
+      await page.getByRole("row", { name: /^web runs.* replica.* old copy.* \d+ (s|min) ago$/ }).waitFor();
+      await page.getByRole("row", { name: /^old off.* never$/ }).waitFor();
+      await page.setViewportSize({ width: 360, height: 700 });
+      await page.getByRole("columnheader", { name: "Last backup" }).waitFor();
+      expect(await page.evaluate("document.documentElement.scrollWidth > innerWidth")).toBe(false);
+      expect(await barriersOf(tab)).toEqual([]);
       expect(tab.complaints).toEqual([]);
       await page.close();
     });
