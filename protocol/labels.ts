@@ -43,8 +43,11 @@ export type DomainLabels = {
   home?: Home;
   /** The home that the VM had when a rolling maintenance moved it. It is the home again when the VM is back. */
   earlierHome?: Home;
-  /** `none`: a user has ended the schedule, so `backup --all` leaves the VM out. */
-  backup?: BackupSchedule | "none";
+  /**
+   * `none`: a user has ended the schedule, so `backup --all` leaves the VM out. `unset`: `backup --all --off` has ended
+   * it. A record without this field ends nothing, because a host of 0.6.0 drops the field.
+   */
+  backup?: BackupSchedule | "none" | "unset";
 };
 
 /** Dates a change of a VM's labels: the VM's generation, and the time by the clock of its host. */

@@ -7,6 +7,7 @@ import { mkdtemp, rm, writeFile } from "node:fs/promises";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { afterAll, beforeAll, describe, expect, test } from "vitest";
+import { DAY_MS } from "../../protocol/backup-schedule.ts";
 import { Cluster, type ClusterHost } from "../../testnet/harness/cluster.ts";
 import { type Build, sojournJson } from "../../testnet/harness/executable.ts";
 import { until } from "../../testnet/harness/waiting.ts";
@@ -195,6 +196,25 @@ describe.skipIf(whyMissing("46c5462d"))("when 0.6.0 is upgraded", () => {
     }
   });
 
+  test("a move to a released host says that the VM's backups pause there", async () => {
+    const backups = join(folder, "backups");
+    const at = new Date(Date.now() + 12 * 3_600_000).toTimeString().slice(0, 5);
+    const move = { domain: "visitor", to: "beta" };
+    expect(await alpha.call("differences", move)).toEqual([]);
+    await alpha.call("allow-folder", { folder: backups });
+    await alpha.call("schedule-backup", { domain: "visitor", folder: backups, everyMs: DAY_MS, at });
+    expect(await alpha.call("differences", move)).toEqual([
+      { text: "it makes no scheduled backups until it is updated to Sojourn 0.7.0", isFatal: false },
+    ]);
+    await alpha.call("migrate", move);
+    // The released host signs a later record, which lacks the schedule.
+    await beta.call("label", { domain: "visitor", labels: { tier: "back" } });
+    await beta.call("migrate", { domain: "visitor", to: "alpha" });
+    await expect
+      .poll(() => alpha.call("show", { domain: "visitor" }))
+      .toMatchObject({ labels: { tier: "back" }, backupSchedule: { folder: backups, at } });
+  });
+
   test("the last host is upgraded while a domain arrives there, and the domain runs", async () => {
     await beta.call("arm-fault", { point: "destination-owner-persisted", action: "kill" });
     const arrival = alpha.call("migrate", { domain: "visitor", to: "beta" });
@@ -202,6 +222,7 @@ describe.skipIf(whyMissing("46c5462d"))("when 0.6.0 is upgraded", () => {
     await beta.exited();
     await upgrade(beta);
     await runsOn(beta, "visitor");
+    await expect.poll(() => beta.call("show", { domain: "visitor" })).toHaveProperty("backupSchedule");
     for (const domain of ["visitor", "home", "cut"]) await expectUnharmed(beta, domain);
     expect(await beta.call("migrate", { domain: "cut", to: "alpha" })).toMatchObject({ rung: "bitmaps" });
     await expectUnharmed(alpha, "cut");

@@ -11,7 +11,7 @@ import { NodeError } from "../../errors/errors.ts";
 import type { ApiDeps } from "../deps.ts";
 import type { BackupPlaces } from "./backup-places.ts";
 import { type BackupSteps, backUpTo } from "./folder-backups.ts";
-import { nextMsOf, scheduleIn } from "./vm-schedule.ts";
+import { isUncovered, nextMsOf, scheduleIn } from "./vm-schedule.ts";
 
 /** The schedules are read this often. So a run follows soon after a VM's arrival, or a change of the clock. */
 const LOOK_EVERY_MS = 15_000;
@@ -124,8 +124,8 @@ export class BackupRuns {
     const { labels, self } = this.#deps;
     for (const { domain, name } of vms) {
       const { all } = this.#places;
-      if (all === undefined || labels.ofDomain(domain, self).backup !== undefined) continue;
-      await labels.changeDomain(domain, (before) => ({ backup: scheduleOfAll(all, name), ...before }));
+      if (all === undefined || !isUncovered(labels.ofDomain(domain, self))) continue;
+      await labels.changeDomain(domain, (before) => isUncovered(before) ? { ...before, backup: scheduleOfAll(all, name) } : before);
       await labels.tellAll(domain);
     }
   }

@@ -11,7 +11,7 @@ import { domainHere } from "../names.ts";
 import { type BackupPlaces, withoutOutdated } from "./backup-places.ts";
 import { type BackupRuns, scheduleOfAll } from "./backup-runs.ts";
 import type { LastBackups } from "./last-backups.ts";
-import { scheduleField, scheduleIn } from "./vm-schedule.ts";
+import { isUncovered, scheduleField, scheduleIn } from "./vm-schedule.ts";
 
 type Change = Api["schedule-all-backups"]["params"];
 type Parts = { places: BackupPlaces; runs: BackupRuns; backups: LastBackups };
@@ -56,9 +56,11 @@ export function scheduleHandlers(
       await places.setAll(all);
       for (const { domain, name } of runs.ownVms()) {
         const before = runs.scheduleOf(domain);
-        await labels.changeDomain(domain, ({ backup, ...rest }) => {
-          if (backup === "none" || (backup !== undefined && !backup.isOfAll)) return { ...rest, backup };
-          return all === undefined ? rest : { ...rest, backup: continued(scheduleOfAll(all, name), backup) };
+        await labels.changeDomain(domain, (known) => {
+          const schedule = scheduleIn(known);
+          if (!isUncovered(known) && !schedule?.isOfAll) return known;
+          if (all !== undefined) return { ...known, backup: continued(scheduleOfAll(all, name), schedule) };
+          return schedule === undefined ? known : { ...known, backup: "unset" };
         });
         if (before !== undefined && runs.scheduleOf(domain) === undefined)
           await backups.note({ domain, forget: true });

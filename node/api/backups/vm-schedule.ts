@@ -9,7 +9,12 @@ import { LOCAL_CALENDAR } from "../../system/local-time.ts";
 const LATE_MS_MIN = 6 * 3_600_000;
 
 export function scheduleIn({ backup }: DomainLabels): BackupSchedule | undefined {
-  return backup === "none" ? undefined : backup;
+  return typeof backup === "object" ? backup : undefined;
+}
+
+/** Whether the VM has no schedule, and `backup --all` may give it one. */
+export function isUncovered({ backup }: DomainLabels): boolean {
+  return backup === undefined || backup === "unset";
 }
 
 export function nextMsOf(schedule: BackupSchedule): number {

@@ -1,12 +1,13 @@
 /** Applies labels, rules and maintenance to a migration whose destination the user has named. */
 
 import { toType } from "../../../protocol/command-text.ts";
-import { homeAt, labelObstacle, lackedLabels, requiredAt } from "../../../protocol/labels.ts";
+import { type DomainLabels, homeAt, labelObstacle, lackedLabels, requiredAt } from "../../../protocol/labels.ts";
 import { holdsLock } from "../../../protocol/maintain/runs.ts";
 import type { ApiHandlers, HostDifference } from "../../contract/api.ts";
 import { METHODS } from "../../contract/methods.ts";
 import { Groups, togetherText } from "../../control/labels/groups.ts";
 import { NodeError } from "../../errors/errors.ts";
+import { scheduleIn } from "../backups/vm-schedule.ts";
 import type { ApiDeps } from "../deps.ts";
 import { domainElsewhere, domainHere, hostCalled } from "../names.ts";
 
@@ -14,6 +15,8 @@ type Handlers = Pick<ApiHandlers, "plan" | "differences" | "migrate">;
 
 /** The options that a host may give when it fetches its VM. None of them ends the guest, or deletes anything. */
 const RETURN_OPTIONS = new Set(["downtimeMaxMs", "ifBusy", "bandwidth", "bandwidthMaxBytesPerSecond"]);
+
+const SCHEDULES_SINCE = "0.7.0";
 
 export function withRules<Own extends Handlers>(deps: ApiDeps, own: Own): Own {
   const ruled: Handlers = {
@@ -28,7 +31,11 @@ export function withRules<Own extends Handlers>(deps: ApiDeps, own: Own): Own {
     differences: async (params, call) => {
       const there = await domainElsewhere(deps, params.domain);
       const id = there?.id ?? (await domainHere(deps, params.domain));
-      const ofRules = ruleDifferences(deps, id, there?.host ?? deps.self)(hostCalled(deps, params.to).host);
+      const [owner, { host }] = [there?.host ?? deps.self, hostCalled(deps, params.to)];
+      const ofRules = [
+        ...ruleDifferences(deps, id, owner)(host),
+        ...(await scheduleDifferences(deps, deps.labels.ofDomain(id, owner), host)),
+      ];
       if (there !== undefined && ofRules.length > 0) return ofRules;
       return [...ofRules, ...(await own.differences(params, call))];
     },
@@ -121,6 +128,16 @@ function ruleDifferences(deps: ApiDeps, id: string, owner: string): (host: strin
       ...(others.length > 0 ? [{ text: togetherText(others), isFatal: false }] : []),
     ];
   };
+}
+
+async function scheduleDifferences(
+  { self, versions }: ApiDeps,
+  labels: DomainLabels,
+  host: string,
+): Promise<HostDifference[]> {
+  if (host === self || !scheduleIn(labels) || !(await versions.runsBefore(host, SCHEDULES_SINCE))) return [];
+  const text = `it makes no scheduled backups until it is updated to Sojourn ${SCHEDULES_SINCE}`;
+  return [{ text, isFatal: false }];
 }
 
 async function refuseLackedLabels(

@@ -145,15 +145,19 @@ export class ClusterLabels {
       const { generation } = vm;
       const handovers = await this.#handoversOf(domain, generation);
       const last = inheritedRecord(this.#about(domain), { self, handovers });
-      const before = last?.ofDomain ?? PLAIN_DOMAIN;
+      const inherited = last?.ofDomain ?? PLAIN_DOMAIN;
+      // A host of 0.6.0 continues the record without its backup schedule.
+      const backup = inheritedRecord(this.#about(domain).filter(hasBackup), { self, handovers })?.ofDomain.backup;
+      const before = { ...inherited, ...(backup && { backup }) };
       // The right of return ends on arrival. In the same generation, the VM has yet to leave.
       const hasMoved = last !== undefined && last.revision.generation < generation;
       const ofDomain = edit(hasMoved ? withHomes(before, homesAfterArrival(before, self)) : before);
       const seq = this.#nextSeq(domain);
       // After a restore of the data folder, the journal may be older than the record.
       const next = { generation: Math.max(generation, last?.revision.generation ?? 0), atMs: seq };
-      const revision = isDeepStrictEqual(ofDomain, before) ? last?.revision : next;
-      if (revision !== undefined && !isDeepStrictEqual(revision, this.#trusted(domain, self)?.revision))
+      const revision = isDeepStrictEqual(ofDomain, inherited) ? last?.revision : next;
+      const own = this.#trusted(domain, self);
+      if (revision !== undefined && !isDeepStrictEqual([revision, ofDomain.backup], [own?.revision, own?.ofDomain.backup]))
         await this.#records.publish({ host: self, seq, domain, revision, ofDomain });
       return true;
     });
@@ -262,7 +266,8 @@ export class ClusterLabels {
     if (owner === record.host || Math.abs(wallMs() - record.seq) < KEPT_MS) return false;
     if (owner === undefined) return true;
     const present = this.#about(record.domain).find(({ host }) => host === owner);
-    return present !== undefined && compareRevisions(present.revision, record.revision) >= 0;
+    if (present === undefined || (hasBackup(record) && !hasBackup(present))) return false;
+    return compareRevisions(present.revision, record.revision) >= 0;
   }
 
   /** The last move is not in the ownership history yet, if the source went down right after it. */
@@ -312,6 +317,10 @@ export class ClusterLabels {
     const { self, wallMs } = this.#deps;
     return Math.max(Math.floor(wallMs()), (this.#records.get(subject, self)?.seq ?? 0) + 1);
   }
+}
+
+function hasBackup({ ofDomain }: DomainLabelRecord): boolean {
+  return ofDomain.backup !== undefined;
 }
 
 function homesAfterArrival(labels: DomainLabels, host: string): Home[] {

@@ -58,7 +58,7 @@ const Record = z.union([
       group: LabelWord.exactOptional(),
       home: Home.exactOptional(),
       earlierHome: Home.exactOptional(),
-      backup: z.union([z.literal("none"), Backup]).exactOptional(),
+      backup: z.union([z.literal(["none", "unset"]), Backup]).exactOptional(),
     }),
   }),
 ]);

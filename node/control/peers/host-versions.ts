@@ -147,6 +147,12 @@ export class HostVersions {
     return members.every(({ host }) => !isBefore(this.#lastOf(host)?.version ?? "0.0.0", version));
   }
 
+  /** True if the host is known to run an earlier version than this one. */
+  async runsBefore(host: string, version: string): Promise<boolean> {
+    await this.#learn(host);
+    return isBefore(this.#lastOf(host)?.version ?? version, version);
+  }
+
   #told(): Release {
     const { version, oldest } = this.#deps.own;
     return { version, oldest };

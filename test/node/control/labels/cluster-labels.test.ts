@@ -102,6 +102,23 @@ test("a VM keeps its labels through a failover, and brings later changes back to
   expect(await beta.labels.changeDomain("web", () => RULED)).toBe(false);
 });
 
+test("a backup schedule survives a host that drops it, as 0.6.0 does, but does not return once it is ended", async () => {
+  const scheduled = { ...PLAIN, backup: { folder: "/backup/web", everyMs: 60_000, sinceMs: 1 } };
+  await label(alpha, "web", scheduled);
+  await handOver(alpha, beta);
+  await push(beta, gamma, [recordOf(beta, 2, RULED)]);
+  await push(beta, alpha, [recordOf(beta, 2, RULED)]);
+  for (const host of all.hosts) {
+    host.aheadMs = 2 * 3_600_000;
+    await host.labels.prune();
+  }
+  await handOver(beta, gamma);
+  await gamma.labels.follow("web");
+  expect(gamma.labels.ofDomain("web", gamma.id)).toEqual({ ...scheduled, ...RULED });
+  await label(gamma, "web", { ...PLAIN, backup: "unset" });
+  expect(await move(gamma, alpha)).toEqual({ ...PLAIN, backup: "unset" });
+});
+
 test("a new record reaches the other hosts by gossip", async () => {
   await alpha.labels.changeDomain("web", () => RULED);
   for (const { labels } of [beta, gamma])
