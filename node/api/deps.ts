@@ -46,7 +46,7 @@ export type ApiDeps = {
   cluster: Cluster;
   hostCluster: Pick<HostCluster, "invite" | "join" | "compareOperator">;
   peers: Peers;
-  versions: Pick<HostVersions, "allRun" | "refuse" | "survey" | "verdictOn">;
+  versions: Pick<HostVersions, "allRun" | "refuse" | "runsBefore" | "survey" | "verdictOn">;
   /** Knows how to reach hosts behind NAT, and what this host relays. */
   reach: Reach;
   membership: HostMembership;
