@@ -50,7 +50,9 @@ function Schedule({ schedule }: { schedule: ScheduledBackup }) {
     keep !== undefined && `keeps ${keep}`,
     without && `without ${without.join(", ")}`,
     quiesce && "only if frozen",
-    Date.parse(nextAt) <= now.value ? "a run is due" : `next run: ${day(nextAt, now.value)}, ${clock(nextAt)}`,
+    Date.parse(nextAt) <= now.value
+      ? "a run is due"
+      : `next run: ${day(nextAt, now.value)}, ${clock(nextAt)}`,
   ];
   return (
     <>

@@ -103,7 +103,9 @@ describe.skipIf(LACKING !== undefined)(
       const folder = join(cluster.folder, "backup");
       const backup = ["backup", "web", "--to", folder, "--every", "1d", "--keep", "7d,4w"];
       expect(await sojourn(alpha, ...backup)).toMatchObject({ code: 0 });
-      await fact("Last backup").getByText(/ old, made on alpha$/).waitFor();
+      await fact("Last backup")
+        .getByText(/ old, made on alpha$/)
+        .waitFor();
       await fact("Backup schedule").getByText(`to ${folder} every day; keeps 7d,4w; next run: `).waitFor();
       const row = page.getByRole("row", { name: /^beta every/ });
       await row.getByText(/^booted today/).waitFor();

@@ -118,7 +118,8 @@ class Nights {
     const backUp = async (): Promise<number> => {
       await uncache([image]);
       const { seconds, stdout } = await timed(["restic", "backup", "--json", "--quiet", image], env);
-      if (!stdout.includes('"files_unmodified":0')) throw new Error(`restic has skipped the image: ${stdout}`);
+      if (!stdout.includes('"files_unmodified":0'))
+        throw new Error(`restic has skipped the image: ${stdout}`);
       process.stderr.write(`restic: ${inSeconds(seconds)}\n`);
       return seconds;
     };
@@ -166,11 +167,19 @@ class Nights {
         const domain = `restored-${round}-${index}`;
         await uncache(this.#filesOf(vm));
         const from = ["--from", this.#folderOf(vm), "--point", point];
-        const { seconds } = await sojourn<object>(host, ["restore", vm.name, ...from, "--as", domain, "--yes"]);
+        const { seconds } = await sojourn<object>(host, [
+          "restore",
+          vm.name,
+          ...from,
+          "--as",
+          domain,
+          "--yes",
+        ]);
         process.stderr.write(`restore of ${point}: ${inSeconds(seconds)}\n`);
         times[index]!.push(seconds);
         const image = await imageOf(host, domain);
-        if (!(await isIn(image))) throw new Error(`the restored point ${point} differs from the VM of its night`);
+        if (!(await isIn(image)))
+          throw new Error(`the restored point ${point} differs from the VM of its night`);
         await rm(image);
       }
     }

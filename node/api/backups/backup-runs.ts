@@ -125,7 +125,9 @@ export class BackupRuns {
     for (const { domain, name } of vms) {
       const { all } = this.#places;
       if (all === undefined || !isUncovered(labels.ofDomain(domain, self))) continue;
-      await labels.changeDomain(domain, (before) => isUncovered(before) ? { ...before, backup: scheduleOfAll(all, name) } : before);
+      await labels.changeDomain(domain, (before) =>
+        isUncovered(before) ? { ...before, backup: scheduleOfAll(all, name) } : before,
+      );
       await labels.tellAll(domain);
     }
   }

@@ -1,7 +1,13 @@
 /** Applies labels, rules and maintenance to a migration whose destination the user has named. */
 
 import { toType } from "../../../protocol/command-text.ts";
-import { type DomainLabels, homeAt, labelObstacle, lackedLabels, requiredAt } from "../../../protocol/labels.ts";
+import {
+  type DomainLabels,
+  homeAt,
+  labelObstacle,
+  lackedLabels,
+  requiredAt,
+} from "../../../protocol/labels.ts";
 import { holdsLock } from "../../../protocol/maintain/runs.ts";
 import type { ApiHandlers, HostDifference } from "../../contract/api.ts";
 import { METHODS } from "../../contract/methods.ts";

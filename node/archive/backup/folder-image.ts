@@ -25,6 +25,7 @@ import { Changes, ChangesWriter } from "../../formats/backup/changes-file.ts";
 import { openSums, sumFilesOf, temporaryFilesOf } from "../../formats/backup/folder-files.ts";
 import {
   createImage,
+  holesIn,
   type ImageShape,
   PIECE_BYTES,
   piecesOf,
@@ -34,10 +35,14 @@ import {
 } from "../../formats/backup/image-blocks.ts";
 import { type CloseLater, closing } from "../../system/closing.ts";
 import type { Scrubbed } from "./folder-scrub.ts";
-import { type DoubtedBlock, ImageUpdate } from "./image-update.ts";
+import { type DoubtedBlock, ImageUpdate, type Piece } from "./image-update.ts";
 
 /** How much one request for the status covers. In a uniform part of the disk, that is nearly NBD's limit of 4 GiB. */
 const WINDOW_BYTES = { mixed: 2 ** 30, uniform: 2 ** 32 - 2 ** 22 };
+/** Scattered blocks are read so many at a time, because one after the other would each wait for the daemon and the disk. */
+const BATCH_PIECES_MAX = 128;
+
+type Batch = { pieces: readonly ByteRange[] } | { zeroes: ByteRange };
 
 /**
  * A disk that the daemon serves. `isIncremental`: the daemon marks what has changed since the image's recovery point.
@@ -110,13 +115,14 @@ export class FolderImage {
     const image = await createImage(this.#newPath, this.#shape);
     let bytes = 0;
     try {
-      for (const part of await allocationOf(disk, whole)) {
-        for (const { offset, length } of part.isZero ? [] : piecesOf(part)) {
-          const { contents, damaged } = await readPiece(disk, { offset, length });
-          doubted.push(...damaged);
+      for await (const batch of batchesOf(disk, [whole])) {
+        if ("zeroes" in batch) continue;
+        const { read, damaged } = await readPieces(disk, batch.pieces);
+        doubted.push(...damaged);
+        for (const { offset, contents } of read) {
           sums.set(offset / BLOCK_SIZE_BYTES, sumsOf(contents));
           await writeSparse(image, { offset, contents }, this.#take);
-          bytes += length;
+          bytes += contents.length;
         }
       }
       if (this.#shape.format === "qcow2") coverClusters(this.#newPath, this.#shape.sizeBytes);
@@ -149,17 +155,16 @@ export class FolderImage {
     };
     const update = later(new ImageUpdate({ image, changes, sums, asidePath, take: this.#take }, known));
     let readBytes = 0;
-    for (const range of update.wanted) {
-      for (const part of await allocationOf(disk, range)) {
-        if (part.isZero) await update.takeZeroes(part);
-        for (const piece of part.isZero ? [] : piecesOf(part)) {
-          const { contents, damaged } = await readPiece(disk, piece);
-          doubted.push(...damaged);
-          update.doubt(damaged);
-          await update.take(piece, contents);
-          readBytes += piece.length;
-        }
+    for await (const batch of batchesOf(disk, update.wanted)) {
+      if ("zeroes" in batch) {
+        await update.takeZeroes(batch.zeroes);
+        continue;
       }
+      const { read, damaged } = await readPieces(disk, batch.pieces);
+      doubted.push(...damaged);
+      update.doubt(damaged);
+      await update.take(read);
+      for (const { length } of batch.pieces) readBytes += length;
     }
     return { readBytes, conflicts: await update.finish(), changesSha256: await changes.finish() };
   }
@@ -180,12 +185,10 @@ export class FolderImage {
     const reserved = { holes: [] as ByteRange[], sizeBytes: lstatSync(this.#path).size };
     this.#reserved = reserved;
     await this.#patch(this.#path, async (image, changes) => {
-      for (const { offset, length } of changes.dataRanges) {
-        for (const hole of (await image.extents(offset, length))?.filter(({ zero }) => zero) ?? []) {
-          this.#take(hole.length);
-          reserved.holes.push(hole);
-          await image.write(hole.offset, Buffer.alloc(hole.length));
-        }
+      for await (const hole of holesIn(image, changes.dataRanges)) {
+        this.#take(hole.length);
+        reserved.holes.push(hole);
+        await image.write(hole.offset, Buffer.alloc(hole.length));
       }
       await image.flush();
     });
@@ -274,21 +277,53 @@ async function sealed(
   return { seal: await sums.seal(), ...(doubted.length > 0 && { doubted }) };
 }
 
-/** Reads whole blocks. `damaged`: those in which the daemon has just found damage that it cannot mend. */
-async function readPiece(
-  disk: NbdClient,
-  piece: ByteRange,
-): Promise<{ contents: Buffer; damaged: DoubtedBlock[] }> {
-  const contents = await disk.read(piece.offset, piece.length);
-  const damaged: DoubtedBlock[] = [];
-  for (const part of await statusOf(disk, DAMAGED_CONTEXT, piece)) {
-    const end = part.offset + part.length;
-    for (let { offset } = part; part.flags !== 0 && offset < end; offset += BLOCK_SIZE_BYTES) {
-      const liveSum = sumOf(contents.subarray(offset - piece.offset).subarray(0, BLOCK_SIZE_BYTES));
-      damaged.push({ offset, liveSum, otherSum: part.flags });
+/** Splits ranges into parts that are all zeroes, and batches of pieces to read together. Keeps their order. */
+async function* batchesOf(disk: NbdClient, ranges: readonly ByteRange[]): AsyncGenerator<Batch> {
+  let [pieces, bytes]: [ByteRange[], number] = [[], 0];
+  for (const range of ranges) {
+    for (const part of await allocationOf(disk, range)) {
+      for (const piece of part.isZero ? [part] : piecesOf(part)) {
+        const spanBytes = piece.offset - (pieces[0] ?? piece).offset;
+        const fits =
+          pieces.length < BATCH_PIECES_MAX &&
+          bytes + piece.length <= PIECE_BYTES &&
+          spanBytes < WINDOW_BYTES.mixed;
+        if (pieces.length > 0 && (part.isZero || !fits)) {
+          yield { pieces };
+          [pieces, bytes] = [[], 0];
+        }
+        if (part.isZero) yield { zeroes: piece };
+        else {
+          pieces.push(piece);
+          bytes += piece.length;
+        }
+      }
     }
   }
-  return { contents, damaged };
+  if (pieces.length > 0) yield { pieces };
+}
+
+/** Reads pieces of whole blocks at once. `damaged`: the blocks in which the daemon has just found damage that it cannot mend. */
+async function readPieces(
+  disk: NbdClient,
+  pieces: readonly ByteRange[],
+): Promise<{ read: Piece[]; damaged: DoubtedBlock[] }> {
+  const read = await Promise.all(
+    pieces.map(async ({ offset, length }) => ({ offset, contents: await disk.read(offset, length) })),
+  );
+  const [first, last] = [pieces[0]!, pieces.at(-1)!];
+  const span = { offset: first.offset, length: last.offset + last.length - first.offset };
+  const damaged: DoubtedBlock[] = [];
+  for (const part of await statusOf(disk, DAMAGED_CONTEXT, span)) {
+    const end = part.offset + part.length;
+    for (let { offset } = part; part.flags !== 0 && offset < end; offset += BLOCK_SIZE_BYTES) {
+      const piece = read.findLast((each) => each.offset <= offset)!;
+      const block = piece.contents.subarray(offset - piece.offset).subarray(0, BLOCK_SIZE_BYTES);
+      // Another program may have read a block between the pieces.
+      if (block.length > 0) damaged.push({ offset, liveSum: sumOf(block), otherSum: part.flags });
+    }
+  }
+  return { read, damaged };
 }
 
 async function statusOf(

@@ -31,6 +31,8 @@ type Parts = {
   take: TakeSpace;
 };
 
+export type Piece = { offset: number; contents: Uint8Array };
+
 /** A block in an open conflict, with the checksums of the VM's version and of the other one. */
 export type DoubtedBlock = { offset: number; liveSum: number; otherSum: number };
 
@@ -75,15 +77,26 @@ export class ImageUpdate {
     }
   }
 
-  /** Compares a piece read from the VM with the image, and records the differences. */
-  async take(piece: ByteRange, contents: Uint8Array): Promise<void> {
-    const { image, changes, sums } = this.#parts;
-    const run = blocksTouched(piece.offset, piece.length);
+  /** Compares pieces read from the VM with the image, and records the differences. */
+  async take(pieces: readonly Piece[]): Promise<void> {
+    const present = await Promise.all(
+      pieces.map(({ offset, contents: { length } }) =>
+        contentsOf(this.#parts.image, { offset, length }).catch(() => undefined),
+      ),
+    );
+    for (const [index, piece] of pieces.entries()) this.#compare(piece, present[index]);
+  }
+
+  #compare({ offset, contents }: Piece, present: Uint8Array | undefined): void {
+    const { changes, sums } = this.#parts;
+    const run = blocksTouched(offset, contents.length);
     const [before, after] = [sums.get(run), sumsOf(contents)];
     sums.set(run.start, after);
     // If the image has an unreadable sector here, replace the whole piece.
-    const present = await contentsOf(image, piece).catch(() => undefined);
-    if (present === undefined) return changes.add(piece.offset, contents);
+    if (present === undefined) {
+      changes.add(offset, contents);
+      return;
+    }
     this.#spareDoubted(run.start, { contents, sums: after }, present);
     const differing = differingParts(contents, present);
     for (const { from, to } of differing) {
@@ -95,8 +108,8 @@ export class ImageUpdate {
           );
     }
     // The page cache may still have the right contents of a block that is damaged on the disk.
-    if (runsIn(this.#damaged, run).length > 0) changes.add(piece.offset, contents);
-    else for (const { from, to } of differing) changes.add(piece.offset + from, contents.subarray(from, to));
+    if (runsIn(this.#damaged, run).length > 0) changes.add(offset, contents);
+    else for (const { from, to } of differing) changes.add(offset + from, contents.subarray(from, to));
   }
 
   /** Like `take`, for a range that is all zeroes in the VM. */
@@ -108,7 +121,7 @@ export class ImageUpdate {
       const blocks = byteRangeOf(blocksTouched(offset, length), image.sizeBytes);
       const [from, to] = [Math.max(done, blocks.offset), blocks.offset + blocks.length];
       for (const piece of piecesOf({ offset: from, length: to - from }))
-        await this.take(piece, Buffer.alloc(piece.length));
+        await this.take([{ offset: piece.offset, contents: Buffer.alloc(piece.length) }]);
       done = to;
     }
     sums.setZero(blocksTouched(range.offset, range.length));

@@ -147,7 +147,8 @@ export class ClusterLabels {
       const last = inheritedRecord(this.#about(domain), { self, handovers });
       const inherited = last?.ofDomain ?? PLAIN_DOMAIN;
       // A host of 0.6.0 continues the record without its backup schedule.
-      const backup = inheritedRecord(this.#about(domain).filter(hasBackup), { self, handovers })?.ofDomain.backup;
+      const backup = inheritedRecord(this.#about(domain).filter(hasBackup), { self, handovers })?.ofDomain
+        .backup;
       const before = { ...inherited, ...(backup && { backup }) };
       // The right of return ends on arrival. In the same generation, the VM has yet to leave.
       const hasMoved = last !== undefined && last.revision.generation < generation;
@@ -157,7 +158,10 @@ export class ClusterLabels {
       const next = { generation: Math.max(generation, last?.revision.generation ?? 0), atMs: seq };
       const revision = isDeepStrictEqual(ofDomain, inherited) ? last?.revision : next;
       const own = this.#trusted(domain, self);
-      if (revision !== undefined && !isDeepStrictEqual([revision, ofDomain.backup], [own?.revision, own?.ofDomain.backup]))
+      if (
+        revision !== undefined &&
+        !isDeepStrictEqual([revision, ofDomain.backup], [own?.revision, own?.ofDomain.backup])
+      )
         await this.#records.publish({ host: self, seq, domain, revision, ofDomain });
       return true;
     });

@@ -10,6 +10,7 @@ import { zeroParts } from "../../../storage/blocks/zero-parts.ts";
 export const PIECE_BYTES = 4 << 20;
 /** A store is asked for its holes in ranges of this size, which bounds the length of the answer. */
 const WINDOW_BYTES = 256 << 20;
+const NEARBY_BYTES = 4 * PIECE_BYTES;
 
 /** An image's format and size. `layer`: the file name of the base image that a qcow2 image may name. */
 export type ImageShape = { format: "raw" | "qcow2"; sizeBytes: number; layer?: string | undefined };
@@ -47,6 +48,24 @@ export async function* dataPieces(
     const length = Math.min(WINDOW_BYTES, end - offset);
     for (const extent of (await store.extents(offset, length)) ?? [{ offset, length, zero: false }])
       if (!extent.zero) yield* piecesOf(extent);
+  }
+}
+
+/** Returns the parts of ascending pieces that are known to be zero. Asks the store once for pieces that are close. */
+export async function* holesIn(store: BlockStore, pieces: readonly ByteRange[]): AsyncGenerator<ByteRange> {
+  let [holes, knownEnd]: [ByteRange[], number] = [[], 0];
+  for (const { offset, length } of pieces) {
+    if (offset + length > knownEnd) {
+      knownEnd = Math.min(store.sizeBytes, offset + NEARBY_BYTES);
+      holes = (await store.extents(offset, knownEnd - offset))?.filter(({ zero }) => zero) ?? [];
+    }
+    for (const hole of holes) {
+      const [from, to] = [
+        Math.max(offset, hole.offset),
+        Math.min(offset + length, hole.offset + hole.length),
+      ];
+      if (from < to) yield { offset: from, length: to - from };
+    }
   }
 }
 

@@ -23,12 +23,14 @@ import { join } from "node:path";
 import { afterEach, beforeEach, describe, expect, test } from "vitest";
 import { BackupFolder } from "../../../../node/archive/backup/backup-folder.ts";
 import { openFolder } from "../../../../node/archive/backup/folder-source.ts";
+import { holesIn } from "../../../../node/data/backup/image-blocks.ts";
 import { unpackPiece } from "../../../../node/data/restore/restore-source.ts";
 import { closing } from "../../../../node/system/closing.ts";
 import { successorId } from "../../../../protocol/lineage.ts";
 import { digestOf } from "../../../../storage/blocks/digests.ts";
 import { spaceAt } from "../../../../storage/files/free-space.ts";
 import { lackFor, SmallDisk } from "../../../small-disk.ts";
+import { MemoryBlockStore } from "../../../storage/blocks/memory-block-store.ts";
 import { MIB, ServedDisks } from "../../data/backup/served-disks.ts";
 
 const FILES = ["backup.json", "backup.json.spare", "root.raw", "root.raw.sums"];
@@ -76,6 +78,32 @@ test("the changes take only their own size, even if the whole disk is read; zero
   expect(sizes[0]).toBeLessThan(9000);
   expect(has(join(folder, "root.raw"), vm.contents("root"))).toBe(true);
   expect(readdirSync(folder).sort()).toEqual(FILES);
+});
+
+test("scattered blocks are read in batches, and only those that were read can be in doubt", async () => {
+  vm.write("root", 0, 16 * MIB);
+  await vm.backUp(folder);
+  for (let offset = 0; offset < 8 * MIB; offset += 8192) vm.write("root", offset, 4096);
+  vm.write("root", 9 * MIB, Buffer.alloc(5 * MIB));
+  vm.write("root", 15 * MIB, 4096);
+  for (const offset of [8192, 3 * 4096, 3 * MIB, 15 * MIB]) vm.damaged.add(offset);
+  vm.statusRequests = 0;
+  await vm.backUp(folder);
+  expect(vm.statusRequests).toBeLessThan(20);
+  expect(has(join(folder, "root.raw"), vm.contents("root"))).toBe(true);
+  expect(listOf().sums.files["root.raw"].doubted).toEqual([8192, 3 * MIB, 15 * MIB]);
+});
+
+test("the holes that changes will fill are found, also across the end of one look at the image", async () => {
+  const image = new MemoryBlockStore({ sizeBytes: 40 * MIB });
+  for (const offset of [0, 8192, 16 * MIB]) await image.write(offset, Buffer.alloc(4096, 1));
+  const at = (offset: number, length = 4096) => ({ offset, length });
+  const pieces = [at(0, 3 * 4096), at(MIB), at(16 * MIB - 4096, 3 * 4096), at(40 * MIB - 4096)];
+  const holes = [];
+  for await (const hole of holesIn(image, pieces)) holes.push(hole);
+  expect(holes).toEqual(
+    [4096, MIB, 16 * MIB - 4096, 16 * MIB + 4096, 40 * MIB - 4096].map((offset) => at(offset)),
+  );
 });
 
 test("a backup that is interrupted between two images can be restored, and is finished before the next one", async () => {

@@ -12,7 +12,7 @@ import { BlockBitmap } from "../../../../protocol/block-bitmap.ts";
 import { type DiskLayer, layerName, withLayers } from "../../../../protocol/layers.ts";
 import { BLOCK_SIZE_BYTES, blockCountOf } from "../../../../protocol/units.ts";
 import { ExportRegistry } from "../../../../storage/nbd/export-registry.ts";
-import { CHANGED_CONTEXT } from "../../../../storage/nbd/metadata-contexts.ts";
+import { CHANGED_CONTEXT, DAMAGED_CONTEXT } from "../../../../storage/nbd/metadata-contexts.ts";
 import { NbdServer } from "../../../../storage/nbd/server.ts";
 import { MemoryBlockStore } from "../../../storage/blocks/memory-block-store.ts";
 
@@ -26,6 +26,9 @@ type Run = Partial<Backup> & { isWhole?: boolean; nowMs?: number; keep?: string;
 export class ServedDisks {
   readonly disks = new Map<string, Disk>();
   readonly #layers = new Map<string, Disk & { layer: DiskLayer }>();
+  /** The offsets of the blocks that are reported as damaged, on every disk. */
+  readonly damaged = new Set<number>();
+  statusRequests = 0;
   #number = 0;
 
   add(name: string, sizeBytes: number): this {
@@ -97,7 +100,16 @@ export class ServedDisks {
       const store = new MemoryBlockStore({ sizeBytes: bytes.length });
       await writeSparse(store, { offset: 0, contents: bytes }, () => undefined);
       const extentsOf = (offset: number, length: number) => writtenExtents([changed], { offset, length });
-      const contexts = () => [{ name: CHANGED_CONTEXT, extentsOf }];
+      const damaged = new BlockBitmap(changed.blockCount);
+      for (const offset of this.damaged) damaged.add(offset / BLOCK_SIZE_BYTES);
+      const damageOf = (offset: number, length: number) => {
+        this.statusRequests += 1;
+        return writtenExtents([damaged], { offset, length });
+      };
+      const contexts = () => [
+        { name: CHANGED_CONTEXT, extentsOf },
+        { name: DAMAGED_CONTEXT, extentsOf: damageOf },
+      ];
       exports.add({
         name,
         description: name,
