@@ -62,12 +62,16 @@ async function runNow(host: ClusterHost, domain = "web") {
   return untilBackup(host, nowMs, domain);
 }
 
-const readBytesIn = ({ logPath }: ClusterHost): number =>
-  JSON.parse(
-    readFileSync(logPath, "utf8")
+/** A run logs its end after it has recorded its backup. */
+async function readBytesIn(host: ClusterHost): Promise<number> {
+  const { point } = (await show(host)).backup!.last!;
+  const line = await until("the end of the run", async () =>
+    readFileSync(host.logPath, "utf8")
       .split("\n")
-      .findLast((line) => line.includes("a scheduled backup is done"))!,
-  ).readBytes;
+      .findLast((each) => each.includes("a scheduled backup is done") && each.includes(point)),
+  );
+  return JSON.parse(line).readBytes;
+}
 
 test("a schedule needs an allowed folder, and only its named options change", async () => {
   const folder = join(top, "web");
@@ -92,7 +96,7 @@ test("a schedule needs an allowed folder, and only its named options change", as
     `if web moves to beta, its backups need \`sojourn allow --folder ${folder}\` there`,
   );
   await untilBackup(alpha, 0);
-  expect(readBytesIn(alpha)).toBeGreaterThanOrEqual(FILL_BYTES);
+  expect(await readBytesIn(alpha)).toBeGreaterThanOrEqual(FILL_BYTES);
   await sojournJson(alpha, "label", "web", "tier=gold");
   const { schedule } = await sojournJson<BackupScheduled>(alpha, "backup", "web", "--every", "2h");
   expect(schedule).toMatchObject({ folder, everyMs: 7_200_000, keep: "5" });
@@ -108,7 +112,7 @@ test("the schedule follows its VM, waits for that host's permission, and then re
   expect(remedy).toContain(`sojourn allow --folder ${top}/web`);
   await sojournJson(beta, "allow", "--folder", join(top, "web"));
   await runNow(beta);
-  expect(readBytesIn(beta)).toBeLessThan(FILL_BYTES / 2);
+  expect(await readBytesIn(beta)).toBeLessThan(FILL_BYTES / 2);
   const listings = await alpha.call("backups", { domain: "web" });
   expect(listings).toMatchObject([{ hostName: "beta", folder: join(top, "web"), states: [{}, {}] }]);
   // alpha knows that by itself, so it does not list its own outdated states after the loss of beta.
@@ -124,7 +128,7 @@ test("the backup after a move has all that the guest wrote, also if the VM is of
   await alpha.call("destroy", { domain: "web" });
   const then = sha256(await vbdPath(alpha, "web"));
   const { point } = await runNow(alpha);
-  expect(readBytesIn(alpha)).toBeLessThan(FILL_BYTES / 2);
+  expect(await readBytesIn(alpha)).toBeLessThan(FILL_BYTES / 2);
   expect(sha256(join(top, "web", "root.raw"))).toBe(then);
 
   await alpha.call("start", { domain: "web" });
