@@ -32,7 +32,7 @@ beforeAll(async () => {
   [alpha, beta] = [cluster.host("alpha"), cluster.host("beta")];
   top = join(cluster.folder, "backup");
   mkdirSync(top);
-  await createDomain(alpha, "web");
+  await createDomain(alpha, "web", { workload: "idle" });
 });
 afterAll(() => cluster?.stop());
 
@@ -169,6 +169,7 @@ test("--all covers the VMs without a schedule of their own, and later ones; `end
       config: "{}",
     });
   await create(beta, "db");
+  await until("alpha knows db", async () => (await alpha.call("list", {})).some(({ name }) => name === "db"));
   expect((await sojourn(alpha, "list")).stdout).toMatch(/^db .* never$/m);
   const all = ["backup", "--all", "--to", top, "--every", "3d"];
   expect(await sojournJson<BackupScheduled[]>(alpha, ...all)).toMatchObject([

@@ -55,7 +55,7 @@ export class Visitors {
     page.setDefaultTimeout(60_000);
     const complaints: string[] = [];
     page.on("console", (message) => {
-      if (message.type() === "error") complaints.push(message.text());
+      if (message.type() === "error") complaints.push(`${message.text()} ${message.location().url}`);
     });
     page.on("pageerror", ({ message }) => complaints.push(message));
     await page.goto(url);
