@@ -87,7 +87,7 @@ export function addPoints(program: Command): void {
         // The replicas matter most when much has failed, so they are listed even if the backups cannot be.
         const asked = options.json ? [] : client.call("backups", { domain }).catch(() => []);
         const rows = await client.call("points", { domain }).catch(async (error: unknown) => {
-          // Another host refuses if it finds no replica. The backups are an answer all the same.
+          // Another host refuses if it finds no replica, and the VM's host is silent. The backups are an answer all the same.
           if (nodeErrorOf(error).code !== "DOMAIN_ELSEWHERE" || (await asked).length === 0) throw error;
           return [];
         });

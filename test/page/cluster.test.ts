@@ -169,6 +169,7 @@ describe.skipIf(LACKING !== undefined)(`the page of a cluster${LACKING ? ` (lack
     await allShow(tabs, /^Start$/);
     await lis!.call("start", { domain: "db" });
     await allShow(tabs, /^Shut down$/);
+    expect(await ber!.call("points", { domain: "db" })).toEqual([]);
     await lis!.call("protect", { domain: "db", host: "ams", everyMs: 3_600_000 });
     await allShow(tabs, "every 1 h");
     for (const _ of ["first", "second"]) {

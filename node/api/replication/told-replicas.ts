@@ -7,7 +7,7 @@ import { BLOCK_SIZE_BYTES } from "../../../protocol/units.ts";
 import type { ApiHandlers, DomainRow, Protection, ReplicaRow, ReplicaSummary } from "../../contract/api.ts";
 import type { ApiDeps } from "../deps.ts";
 import type { ClusterHealth, ToldHealth } from "../health/cluster-health.ts";
-import { domainElsewhere, hostNameOf, rowCalled } from "../names.ts";
+import { domainElsewhere, hostNameOf, isOnLiveHost, rowCalled } from "../names.ts";
 import type { CopyCensus, HeldCopies } from "./copy-census.ts";
 
 type Reporting = Pick<ApiHandlers, "list" | "show" | "points">;
@@ -62,7 +62,15 @@ export function toldReplicaHandlers(
     points: async (params, call) => {
       const there = await domainElsewhere(deps, params.domain).catch(() => undefined);
       const told = there && (await health.replicated(there.host)).get(there.id);
-      return (await plain.points(params, call)).map((held) => {
+      let rows: readonly Protection[];
+      try {
+        rows = await plain.points(params, call);
+      } catch (error) {
+        // No host has a point. The VM's host knows whether the first is on its way.
+        if (!isOnLiveHost(error) || deps.membership.statusOf(there?.host ?? "") !== "alive") throw error;
+        return told?.protection ?? [];
+      }
+      return rows.map((held) => {
         const copy = told?.protection.find(({ host }) => host === held.host);
         // The report of the VM's host is out of date if it is about an earlier point.
         return copy?.point?.name === held.point?.name ? { ...copy, ...held } : held;
