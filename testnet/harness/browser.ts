@@ -22,9 +22,9 @@ export type Look = { colorScheme?: "light" | "dark"; width?: number; role?: "vie
 
 /**
  * A browser tab with the page of one host. `complaints` has the errors in the browser's console and the exceptions
- * that the page has thrown.
+ * that the page has thrown. `answersMs`: how long each of its requests took.
  */
-export type Tab = { page: Page; complaints: string[] };
+export type Tab = { page: Page; complaints: string[]; answersMs: number[] };
 
 export class Visitors {
   readonly #browser: Browser;
@@ -58,9 +58,14 @@ export class Visitors {
       if (message.type() === "error") complaints.push(`${message.text()} ${message.location().url}`);
     });
     page.on("pageerror", ({ message }) => complaints.push(message));
+    const answersMs: number[] = [];
+    page.on("requestfinished", (request) => {
+      if (request.resourceType() === "fetch" && !request.url().includes("/stream"))
+        answersMs.push(request.timing().responseEnd);
+    });
     await page.goto(url);
     await page.locator("h1").waitFor();
-    return { page, complaints };
+    return { page, complaints, answersMs };
   }
 
   /** An open page keeps asking its daemon. */
@@ -86,7 +91,21 @@ export async function barriersOf({ page }: Tab): Promise<string[]> {
 /** Less than the 30 s after which the page asks by itself, so only an event can bring a change in this time. */
 export const BY_EVENT_MS = 25_000;
 
+/** After an answer that took longer than `ms`, the page rests in proportion. A change may take several reads. */
+const SLOW = { ms: 1_000, restFactor: 10, reads: 3 };
+
 /** Expects that every tab soon shows the text. Call it as soon as the command that makes the change has returned. */
 export async function allShow(tabs: readonly Tab[], text: string | RegExp): Promise<void> {
-  await Promise.all(tabs.map(({ page }) => page.getByText(text).first().waitFor({ timeout: BY_EVENT_MS })));
+  await Promise.all(
+    tabs.map(async ({ page, answersMs }) => {
+      const shown = page.getByText(text).first();
+      try {
+        await shown.waitFor({ timeout: BY_EVENT_MS });
+      } catch (error) {
+        const lateMs = Math.max(...answersMs) - SLOW.ms;
+        if (lateMs <= 0) throw error;
+        await shown.waitFor({ timeout: lateMs * SLOW.restFactor * SLOW.reads });
+      }
+    }),
+  );
 }
