@@ -129,7 +129,11 @@ describe.skipIf(LACK !== undefined)(`the manual${LACK ? ` (this machine lacks ${
       await type(save);
       await guestIo("write -P 2 4k 4k");
       expect(await firstByte("web")).toBe(2);
-      await type(rollBack, tidy);
+      const listed = () => cluster.host("beta").call("backups", { domain: "web" });
+      await type(rollBack);
+      expect(await listed()).toHaveLength(2);
+      await type(tidy);
+      expect(await listed()).toMatchObject([{ folder: "/backup/web" }]);
       expect(await firstByte("web")).toBe(1);
       expect(await libvirt.virsh("alpha", "domstate", "web")).toBe("running");
       await sojourn("alpha", "status");

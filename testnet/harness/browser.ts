@@ -94,7 +94,10 @@ export const BY_EVENT_MS = 25_000;
 /** After an answer that took longer than `ms`, the page rests in proportion. A change may take several reads. */
 const SLOW = { ms: 1_000, restFactor: 10, reads: 3 };
 
-/** Expects that every tab soon shows the text. Call it as soon as the command that makes the change has returned. */
+/**
+ * Expects that every tab soon shows the text. Call it as soon as the command that makes the change has returned. After slow
+ * answers it waits longer, and then no longer proves that an event has brought the change.
+ */
 export async function allShow(tabs: readonly Tab[], text: string | RegExp): Promise<void> {
   await Promise.all(
     tabs.map(async ({ page, answersMs }) => {

@@ -3,14 +3,17 @@
  * its backups have left in each folder.
  */
 
+import { access } from "node:fs/promises";
 import { join } from "node:path";
 import { z } from "zod";
 import type { BackupTerms as Terms } from "../../../protocol/backup-schedule.ts";
 import { messageOf } from "../../../protocol/errors.ts";
+import { unlessHanging } from "../../../storage/files/hanging-disks.ts";
 import type { BackupListing, FolderFacts } from "../../contract/api.ts";
 import { pointId } from "../../contract/backup-steps.ts";
 import { BackupTerms } from "../../contract/schemas/backup-schedules.ts";
 import { FolderStates } from "../../contract/schemas/backups.ts";
+import { LIST } from "../../formats/backup/backup-list.ts";
 import { JsonFile } from "../../system/json-file.ts";
 import type { ApiDeps } from "../deps.ts";
 
@@ -122,6 +125,21 @@ export class BackupPlaces {
       .filter((each) => each.domain === domain)
       .map(({ folder, states, continues }) => ({ hostName: this.#deps.hostName, folder, states, continues }));
   }
+
+  /** Like `listingsOf`, without the folders that were deleted or are not mounted. */
+  async presentListingsOf(domain: string): Promise<BackupListing[]> {
+    const listings = this.listingsOf(domain);
+    const gone = await Promise.all(listings.map(({ folder }) => isGone(join(folder!, LIST))));
+    return listings.filter((_, index) => !gone[index]);
+  }
+}
+
+/** False if the disk hangs, or this daemon may not look. */
+function isGone(path: string): Promise<boolean> {
+  return unlessHanging(path, () => access(path)).then(
+    () => false,
+    ({ code }: NodeJS.ErrnoException) => code === "ENOENT",
+  );
 }
 
 /** Leaves out what a host has seen in a shared folder that another host has written since. */

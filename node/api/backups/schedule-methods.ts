@@ -87,17 +87,16 @@ export function scheduleHandlers(
       return places.allowed;
     },
     "allowed-folders": () => places.allowed,
-    "backups-here": ({ domain }, { caller }) => {
+    "backups-here": async ({ domain }, { caller }) => {
       const known = scheduleIn(labels.ofDomain(domain, placements.view(domain)?.claim.host ?? self))?.folder;
-      return places
-        .listingsOf(domain)
-        .map(({ folder, ...listing }) =>
-          caller.kind === "host" && folder !== known ? listing : { ...listing, folder: folder! },
-        );
+      return (await places.presentListingsOf(domain)).map(({ folder, ...listing }) =>
+        caller.kind === "host" && folder !== known ? listing : { ...listing, folder: folder! },
+      );
     },
     backups: async ({ domain: query }) => {
       const domain = placements.find(query)?.claim.domain ?? (await domainHere(deps, query));
-      return withoutOutdated([...places.listingsOf(domain), ...(await listingsElsewhere(deps, domain))]);
+      const listings = await Promise.all([places.presentListingsOf(domain), listingsElsewhere(deps, domain)]);
+      return withoutOutdated(listings.flat());
     },
     "last-backups": () => backups.known(),
   };
