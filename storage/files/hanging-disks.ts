@@ -110,13 +110,13 @@ export async function statOrCached<Cached>(
   return isUnknown ? sharedCall(path, "cached", () => cachedStat(path)).result : statOrLast(path);
 }
 
-/** Returns the paths that lead to something. A path that hangs is not known to be gone, so it is among them. */
+/** Returns the paths that lead to something, and those that are not known to be gone: they hang, or are forbidden. */
 export async function presentAmong(paths: readonly string[]): Promise<string[]> {
   const isPresent = async (path: string): Promise<boolean> =>
     (await hangs(path)) ||
     statOrLast(path).then(
       () => true,
-      () => false,
+      ({ code }: NodeJS.ErrnoException) => code === "EACCES",
     );
   const found = await Promise.all(paths.map(isPresent));
   return paths.filter((_, index) => found[index]);

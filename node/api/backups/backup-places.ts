@@ -3,12 +3,11 @@
  * its backups have left in each folder.
  */
 
-import { access } from "node:fs/promises";
 import { join } from "node:path";
 import { z } from "zod";
 import type { BackupTerms as Terms } from "../../../protocol/backup-schedule.ts";
 import { messageOf } from "../../../protocol/errors.ts";
-import { unlessHanging } from "../../../storage/files/hanging-disks.ts";
+import { presentAmong } from "../../../storage/files/hanging-disks.ts";
 import type { BackupListing, FolderFacts } from "../../contract/api.ts";
 import { pointId } from "../../contract/backup-steps.ts";
 import { BackupTerms } from "../../contract/schemas/backup-schedules.ts";
@@ -129,17 +128,10 @@ export class BackupPlaces {
   /** Like `listingsOf`, without the folders that were deleted or are not mounted. */
   async presentListingsOf(domain: string): Promise<BackupListing[]> {
     const listings = this.listingsOf(domain);
-    const gone = await Promise.all(listings.map(({ folder }) => isGone(join(folder!, LIST))));
-    return listings.filter((_, index) => !gone[index]);
+    const listOf = ({ folder }: BackupListing): string => join(folder!, LIST);
+    const present = await presentAmong(listings.map(listOf));
+    return listings.filter((listing) => present.includes(listOf(listing)));
   }
-}
-
-/** False if the disk hangs, or this daemon may not look. */
-function isGone(path: string): Promise<boolean> {
-  return unlessHanging(path, () => access(path)).then(
-    () => false,
-    ({ code }: NodeJS.ErrnoException) => code === "ENOENT",
-  );
 }
 
 /** Leaves out what a host has seen in a shared folder that another host has written since. */
