@@ -3,7 +3,6 @@
  * records are kept. They are information only, and never give the right to run a VM.
  */
 import type { Durability, KeyValueStore } from "./key-value-store.ts";
-import { prefixOf } from "./keyspaces.ts";
 import { Repository } from "./record-space.ts";
 import { PlacementRecord } from "./records.ts";
 
@@ -29,11 +28,6 @@ export class PlacementRepository extends Repository<PlacementRecord> {
 
   async list(): Promise<PlacementRecord[]> {
     return this.records.list();
-  }
-
-  /** Counts the records, but no further than `limit`. */
-  async count(limit: number): Promise<number> {
-    return (await this.store.keys({ prefix: prefixOf("placement"), limit })).length;
   }
 
   /** Removes `host`'s record of the VM; without `host`, the records of all hosts. */

@@ -18,7 +18,7 @@ import { removeDeadlines } from "../labs/failover/fuses.ts";
 import { CheckedClient } from "./checked-client.ts";
 import { daemonStarts } from "./daemon-starts.ts";
 import { asUnit } from "./daemon-unit.ts";
-import { type Build, commandLine, daemonEnvironmentOf } from "./executable.ts";
+import { type Build, commandLine, environmentOf } from "./executable.ts";
 import { editConfig, type HostPlan, initHost, invite, joinHost, type Ports } from "./forming.ts";
 import { freePorts } from "./free-ports.ts";
 import { LinkProxy } from "./link-proxy.ts";
@@ -292,7 +292,7 @@ export class ClusterHost {
         // The daemon gets a process group of its own. So Ctrl-C in a terminal reaches only this process, and killing
         // the group ends both of the daemon's processes.
         detached: true,
-        env: { ...daemonEnvironmentOf(this.#how.build), ...this.#env, ...env },
+        env: { ...environmentOf(this.#how.build), ...this.#env, ...env },
       });
     } finally {
       closeSync(log);

@@ -66,15 +66,6 @@ export function environmentOf(build: Build = "sources"): Record<string, string> 
   return { PATH: process.env.PATH ?? "", ...cache };
 }
 
-/**
- * Like `environmentOf`, with a compile cache for daemons alone. `up` changes V8's flags, and V8 rejects code that was
- * cached with other flags. In one cache, daemons and commands would replace each other's code at every start.
- */
-export function daemonEnvironmentOf(build: Build): Record<string, string> {
-  const { NODE_COMPILE_CACHE: cache, ...others } = environmentOf(build);
-  return { ...others, ...(cache && { NODE_COMPILE_CACHE: join(cache, "daemons") }) };
-}
-
 export function executableOf(build: Build): string {
   if (typeof build === "object") return build.executable;
   const bundle = build === "built" ? join(ROOT, "dist") : process.env.SOJOURN_BUNDLE;

@@ -22,7 +22,6 @@ import {
 import { FUTURE_MAX_MS, PlacementTable, type Verdict } from "../../../protocol/placement-table.ts";
 import type { Metadata } from "../../../storage/metadata/metadata.ts";
 import { SerialQueue } from "../../../storage/queues.ts";
-import { fitHeapTo, LARGE_HEAP_DOMAINS_MIN } from "../../system/large-heap.ts";
 import type { HostSigner, HostVerifier } from "../../transport/host-signer.ts";
 import type { KeyedNetwork } from "../../transport/key-ring.ts";
 import type { ControlDeps } from "../deps.ts";
@@ -451,7 +450,6 @@ export class HostPlacements {
     if (verdict.kind !== "news") return verdict;
     const { signed, dropped } = verdict;
     const { placement } = signed;
-    fitHeapTo(this.#table.size);
     this.#stored.keep(signed, from);
     for (const claim of dropped) this.#stored.remove(claim);
     for (const { host } of placement.state === "gone" ? [placement] : dropped) this.unlisted.changed(host);
@@ -546,7 +544,6 @@ export class HostPlacements {
 
   async #load(): Promise<void> {
     const { metadata, self, clock, log } = this.#deps;
-    fitHeapTo(await metadata.placements.count(LARGE_HEAP_DOMAINS_MIN));
     let lost = 0;
     const strangers: Placement[] = [];
     for (const { signed } of await metadata.placements.list()) {
