@@ -6,8 +6,8 @@ import { projects } from "./test/runner/projects.ts";
 
 export default defineConfig({
   test: {
-    // Most of the time goes by in waiting for daemons: two workers leave two cores idle for half of it.
-    maxWorkers: Math.max(5, availableParallelism() - 1),
+    // Three workers keep two cores busy. More take longer: daemons, guests and polls use CPU time while they wait for a core.
+    maxWorkers: Math.max(3, availableParallelism() - 1),
     globalSetup: ["test/runner/bundle.ts"],
     sequence: { sequencer: LongestFirst },
     ...(process.env.SOJOURN_NO_SKIPS === "1" && { reporters: ["default", new FileReport()] }),
@@ -18,7 +18,7 @@ export default defineConfig({
         // may stand still for a minute. A wait within a test can say what it waited for, so it ends first.
         testTimeout: 400_000,
         hookTimeout: 400_000,
-        expect: { poll: { timeout: 60_000, interval: project.name.startsWith("long") ? 200 : 50 } },
+        expect: { poll: { timeout: 60_000, interval: project.name.startsWith("long") ? 400 : 50 } },
         setupFiles: [
           "test/runner/cpu-time.ts",
           "test/runner/daemon-starts.ts",

@@ -10,7 +10,7 @@ declare module "vitest" {
 }
 
 /** A process that outlives its parent is found only if a sample sees both. It loses its time after the last sample. */
-const SAMPLE_MS = 2000;
+const SAMPLE_MS = 5000;
 
 let accounts = new Map<number, CpuAccount>();
 /** The time of ended processes that was not added to the account of their parent. */
