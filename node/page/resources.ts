@@ -34,12 +34,6 @@ const KEPT_MAX = 50;
 const REST_PER_ANSWER = 10;
 /** An answer that takes less than this is read again at once. */
 const QUICK_MS = 1_000;
-/**
- * The daemon does not wait long for another host's report, and a late one causes no event. So answers are read again at
- * these times after the last event.
- */
-const SETTLED_MS = [2_000, 6_000, 12_000];
-let settling: ReturnType<typeof setTimeout>[] = [];
 
 /**
  * Returns the daemon's answer for an address. The component is drawn again whenever the answer changes. If `path` is
@@ -89,12 +83,6 @@ export function refresh(): void {
 
 /** Marks all answers as outdated. Those on the screen are read again soon. */
 export function grewOld(): void {
-  markOld();
-  for (const timer of settling) clearTimeout(timer);
-  settling = SETTLED_MS.map((ms) => setTimeout(markOld, ms));
-}
-
-function markOld(): void {
   for (const [path, resource] of resources) resource.isOld ||= !UNSTREAMED.test(path);
   readWhatIsDue();
 }

@@ -6,7 +6,7 @@ import { isShort } from "../../control/commands/far-reading.ts";
 import type { ApiDeps } from "../deps.ts";
 import { KEPT_MS_PER_HOST } from "../health/cluster-health.ts";
 
-type Deps = Pick<ApiDeps, "self" | "data" | "reader" | "membership" | "placements">;
+type Deps = Pick<ApiDeps, "self" | "data" | "reader" | "membership" | "placements" | "eventLog">;
 
 /** `news`: the highest sequence number of the host's placement records when it was asked. */
 type Question = { atMs: number; news: number; answered: Promise<void>; answer?: Inventory | undefined };
@@ -45,7 +45,7 @@ export class Inventories {
   }
 
   #askDue(hosts: ReadonlySet<string>): void {
-    const { placements, reader } = this.#deps;
+    const { placements, reader, eventLog } = this.#deps;
     const newest = new Map<string, number>();
     for (const { claim } of placements.views())
       newest.set(claim.host, Math.max(claim.seq, newest.get(claim.host) ?? 0));
@@ -59,7 +59,12 @@ export class Inventories {
         const told = await reader.read(host, { method: "inventory", params: {} }, ANSWER_MS);
         return { ...told, unregistered: told.unregistered.slice(0, UNREGISTERED_MAX).filter(isShort) };
       };
-      this.#questions.set(host, this.#question(ask, { news, answer: last?.answer }));
+      const question = this.#question(ask, { news, answer: last?.answer });
+      this.#questions.set(host, question);
+      void question.answered.then(() => {
+        const isLate = question.answer !== undefined && performance.now() - question.atMs >= WAIT_MS;
+        if (isLate && last?.news !== news) eventLog.changes.noteLateReport();
+      });
     }
   }
 

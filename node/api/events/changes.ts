@@ -40,6 +40,11 @@ export class Changes {
     this.#tell(undefined);
   }
 
+  /** Notes that another host's report has come too late for the answer that needed it. Other hosts are not told. */
+  noteLateReport(): void {
+    this.#tell(undefined);
+  }
+
   /** Returns a function that removes the listener. */
   onChange(listener: Listener): () => void {
     this.#listeners.add(listener);

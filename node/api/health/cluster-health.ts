@@ -15,6 +15,7 @@ import {
 import { isShort } from "../../control/commands/far-reading.ts";
 import { wordsOf } from "../../errors/peer-words.ts";
 import type { ApiDeps } from "../deps.ts";
+import type { Changes } from "../events/changes.ts";
 import { hostNameOf } from "../names.ts";
 
 export type ToldHealth = {
@@ -27,20 +28,26 @@ export type ToldHealth = {
   unheard: readonly string[];
 };
 
-type Deps = Pick<ApiDeps, "self" | "hostName" | "peers" | "placements" | "membership" | "reader">;
+type Deps = Pick<ApiDeps, "self" | "hostName" | "peers" | "placements" | "membership" | "reader"> & {
+  eventLog: { changes: Changes };
+};
 
 /** A host to ask, and the VMs that it may report on. `news`: the highest sequence number of their placement records. */
 type Witness = { host: string; claims: Placement[]; news: number };
 
 type Question = {
   atMs: number;
+  /** `OUTDATED` once the host has changed since the request. */
   news: number;
+  /** Whether a caller has got an answer without this request's. */
+  isLate?: boolean;
   /** The pending request, until the host answers or fails. Never rejects. */
   open?: Promise<void> | undefined;
   /** The host's last answer. It stays while a new request is pending. */
   answer?: { health: Health; atMs: number } | undefined;
 };
 
+const OUTDATED = -1;
 /** One call asks at most this many hosts. In a larger cluster, the next call asks the next ones. */
 const ASKED_MAX = 256;
 /** Up to this many hosts are asked for their whole report, which serves all callers. More are asked for one part. */
@@ -86,12 +93,18 @@ export class ClusterHealth {
   constructor(deps: Deps, now: () => number = () => performance.now()) {
     this.#deps = deps;
     this.#now = now;
+    deps.eventLog.changes.onChange((host) => {
+      for (const questions of Object.values(this.#questions)) {
+        const question = questions.get(host ?? "");
+        if (question !== undefined) question.news = OUTDATED;
+      }
+    });
   }
 
   /** Makes the next caller ask again. Call this when a command of this host has changed another host's answer. */
   refresh(): void {
     for (const questions of Object.values(this.#questions))
-      for (const [host, { answer }] of questions) questions.set(host, { atMs: 0, news: -1, answer });
+      for (const [host, { answer }] of questions) questions.set(host, { atMs: 0, news: OUTDATED, answer });
   }
 
   forStatus(): Promise<ToldHealth> {
@@ -177,7 +190,8 @@ export class ClusterHealth {
   }
 
   #ask(questions: Questions, { host, news }: Witness, params: { only?: HealthPart }): void {
-    const question: Question = { atMs: this.#now(), news, answer: questions.get(host)?.answer };
+    const last = questions.get(host);
+    const question: Question = { atMs: this.#now(), news, answer: last?.answer };
     questions.set(host, question);
     question.open = this.#deps.reader
       .read(host, { method: "health", params }, ANSWER_MS)
@@ -188,6 +202,9 @@ export class ClusterHealth {
           checks: checks.filter(isShort),
         };
         question.answer = { health, atMs: this.#now() };
+        // Only a change makes clients read again. Otherwise they would never stop asking a slow host.
+        if (question.news === OUTDATED || (question.isLate && last?.news !== news))
+          this.#deps.eventLog.changes.noteLateReport();
       })
       // Ignore the error: the host is silent, and `unheard` names it.
       .catch(() => undefined)
@@ -201,6 +218,7 @@ export class ClusterHealth {
     const leftMs = Math.ceil(atMs + waitMs - this.#now());
     if (open !== undefined && leftMs > 0)
       await untilAborted(open, AbortSignal.timeout(leftMs)).catch(() => undefined);
+    if (question?.open !== undefined) question.isLate = true;
   }
 }
 

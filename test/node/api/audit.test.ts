@@ -3,6 +3,7 @@ import { expect, test } from "vitest";
 import { clusterHandlers } from "../../../node/api/cluster/cluster-methods.ts";
 import type { ApiDeps } from "../../../node/api/deps.ts";
 import { Dispatcher, type DispatcherDeps } from "../../../node/api/dispatch.ts";
+import { Changes } from "../../../node/api/events/changes.ts";
 import { ClusterHealth } from "../../../node/api/health/cluster-health.ts";
 import { migrationHandlers } from "../../../node/api/migrations/migration-methods.ts";
 import type { ApiMethod, AuditEntry, Caller } from "../../../node/contract/api.ts";
@@ -115,7 +116,8 @@ test("an invitation is stored with the name of the caller who made it", async ()
     requests.push(request);
     return { token: "T", expiresAtMs: 0, isLocal: false };
   };
-  const deps = { cluster: { id: "c" }, hostCluster: { invite } } as unknown as ApiDeps;
+  const eventLog = { changes: new Changes() };
+  const deps = { cluster: { id: "c" }, hostCluster: { invite }, eventLog } as unknown as ApiDeps;
   const call = { caller: { kind: "token", name: "ci" }, emit() {}, signal: AbortSignal.timeout(1) } as const;
   await clusterHandlers(deps, new ClusterHealth(deps)).invite({}, call);
   expect(requests).toMatchObject([{ madeBy: "token ci" }]);

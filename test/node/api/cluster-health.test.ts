@@ -2,6 +2,7 @@
 
 import { expect, test } from "vitest";
 import type { ApiDeps } from "../../../node/api/deps.ts";
+import { Changes } from "../../../node/api/events/changes.ts";
 import { ClusterHealth, partOfHealth } from "../../../node/api/health/cluster-health.ts";
 import { toldProblems } from "../../../node/api/health/told-problems.ts";
 import type { Health, HealthPart } from "../../../node/contract/schemas/status.ts";
@@ -9,7 +10,7 @@ import type { Health, HealthPart } from "../../../node/contract/schemas/status.t
 const LATE = { code: "COPY_LATE", isUrgent: true, domain: "vm-0", says: "late" } as const;
 
 /** Each of the other hosts has one VM, with a replica on this host. `answer` stands for these hosts. */
-function clusterOf(count: number, answer: (host: string) => Partial<Health>) {
+function clusterOf(count: number, answer: (host: string) => Partial<Health> | Promise<Partial<Health>>) {
   const state = { nowMs: 0, asked: [] as string[], status: "alive" };
   const views = Array.from({ length: count }, (_, index) => {
     const [name, replicas] = [`vm-${index}`, [{ host: "self", generation: 1 }]];
@@ -17,16 +18,18 @@ function clusterOf(count: number, answer: (host: string) => Partial<Health>) {
   });
   const read = async (host: string, { params }: { params: { only?: HealthPart } }): Promise<Health> => {
     state.asked.push(host);
-    return partOfHealth({ wants: [], replicated: [], ...answer(host) }, params.only);
+    return partOfHealth({ wants: [], replicated: [], ...(await answer(host)) }, params.only);
   };
+  const changes = new Changes();
   const deps = {
+    eventLog: { changes },
     self: "self",
     peers: { nameOf: (host: string) => host },
     placements: { views: () => views },
     membership: { statusOf: () => state.status },
     reader: { read },
   };
-  return { state, views, health: new ClusterHealth(deps as unknown as ApiDeps, () => state.nowMs) };
+  return { state, views, changes, health: new ClusterHealth(deps as unknown as ApiDeps, () => state.nowMs) };
 }
 
 test("a host is believed only about its own VMs, and not at all when it is dead", async () => {
@@ -111,4 +114,36 @@ test("the hosts of a large cluster are asked in turn, and again when a VM has ch
   views[7]!.claim.seq++;
   await health.forStatus();
   expect(state.asked.slice(292)).toEqual(["host-7"]);
+});
+
+test("a host that reports a change is asked again at once", async () => {
+  const { health, state, changes } = clusterOf(2, () => ({}));
+  await health.forStatus();
+  const following = new AbortController();
+  await new Promise((heard) => {
+    changes.onChange(heard);
+    changes.followOthers({ others: () => ["host-1"], ask: async () => "mark" }, following.signal);
+  });
+  following.abort();
+  await health.forStatus();
+  expect(state.asked).toEqual(["host-0", "host-1", "host-1"]);
+});
+
+test("a late report of a change causes an event, but a slow host does not keep clients reading", async () => {
+  let report = Promise.withResolvers<Partial<Health>>();
+  const { health, state, changes } = clusterOf(1, () => report.promise);
+  let events = 0;
+  changes.onChange(() => events++);
+  const mark = await changes.next(undefined);
+  const reportLate = async (generation: number) => {
+    expect((await health.replicated()).get("vm-0")?.generation).not.toBe(generation);
+    report.resolve({ replicated: [{ domain: "vm-0", generation, protection: [] }] });
+    await expect.poll(async () => (await health.replicated()).get("vm-0")?.generation).toBe(generation);
+  };
+  await reportLate(1);
+  expect(events).toBe(1);
+  expect(await changes.next(undefined)).toBe(mark);
+  [report, state.nowMs] = [Promise.withResolvers(), 2_000];
+  await reportLate(2);
+  expect(events).toBe(1);
 });
