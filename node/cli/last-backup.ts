@@ -19,11 +19,24 @@ export function formatLastBackups(backups: readonly LastBackup[] = []): string {
   return lines.length === 0 ? "" : `\n${lines.map((line) => `${printable(line)}\n`).join("")}`;
 }
 
-export function formatLastBackup({ last, ageSeconds = 0, isOverdue, failure }: LastBackup): string {
+export function formatLastBackup({
+  last,
+  ageSeconds = 0,
+  isOverdue,
+  isMissing,
+  failure,
+}: LastBackup): string {
   const good =
     last === undefined
       ? "none"
       : `${formatSeconds(ageSeconds)} old, point ${last.point}, on ${last.hostName}${last.folder ? ` in ${last.folder}` : ""}`;
   const failed = failure && `FAILED since, on ${failure.hostName}: ${failure.reason}`;
-  return [good, isOverdue && "the next one is OVERDUE", failed].filter(Boolean).join("; ");
+  return [
+    good,
+    isMissing && "its folder is MISSING: deleted, or not mounted",
+    isOverdue && "the next one is OVERDUE",
+    failed,
+  ]
+    .filter(Boolean)
+    .join("; ");
 }

@@ -39,9 +39,11 @@ function backupColumn(backups: readonly LastBackup[]): Column<DomainRow> {
     title: "LAST BACKUP",
     rank: 1,
     cell: ({ id }) => {
-      const { ageSeconds, failure, isOverdue } = byId.get(id) ?? {};
+      const { ageSeconds, failure, isOverdue, isMissing } = byId.get(id) ?? {};
       const age = ageSeconds === undefined ? "never" : `${formatSeconds(ageSeconds)} ago`;
-      return [age, failure && "FAILED", isOverdue && "OVERDUE"].filter(Boolean).join(", ");
+      return [age, isMissing && "MISSING", failure && "FAILED", isOverdue && "OVERDUE"]
+        .filter(Boolean)
+        .join(", ");
     },
   };
 }

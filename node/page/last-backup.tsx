@@ -12,19 +12,21 @@ export function useLastBackups(): ReadonlyMap<string, LastBackup> | undefined {
 }
 
 export function LastBackupCell({ backup }: { backup: LastBackup | undefined }) {
-  const { ageSeconds, failure, isOverdue } = backup ?? {};
+  const { ageSeconds, failure, isOverdue, isMissing } = backup ?? {};
   const age = ageSeconds === undefined ? "never" : `${span(Math.max(1, ageSeconds))} ago`;
   return (
     <td class="backup" data-before="last backup: ">
-      <span class={ageSeconds === undefined || failure || isOverdue ? "warn" : "quiet"}>
-        {[age, failure && "failed", isOverdue && "overdue"].filter(Boolean).join(", ")}
+      <span class={ageSeconds === undefined || failure || isOverdue || isMissing ? "warn" : "quiet"}>
+        {[age, isMissing && "missing", failure && "failed", isOverdue && "overdue"]
+          .filter(Boolean)
+          .join(", ")}
       </span>
     </td>
   );
 }
 
 export function BackupFacts({ domain: { backup, backupSchedule } }: { domain: DomainDetail }) {
-  const { last, ageSeconds = 0, isOverdue, failure } = backup ?? {};
+  const { last, ageSeconds = 0, isOverdue, isMissing, failure } = backup ?? {};
   return (
     <>
       <dt>Backup schedule</dt>
@@ -32,6 +34,7 @@ export function BackupFacts({ domain: { backup, backupSchedule } }: { domain: Do
       <dt>Last backup</dt>
       <dd>
         {last === undefined ? "never" : `${span(ageSeconds)} old, made on ${last.hostName}`}
+        {isMissing && <span class="warn">; its folder was deleted, or is not mounted</span>}
         {isOverdue && <span class="warn">; the next one is overdue</span>}
         {failure && (
           <span class="warn">

@@ -77,6 +77,7 @@ export function merged(known: BackupRecord | undefined, news: BackupRecord): Bac
   const sides = [known, news].map((side) => (side?.madeAt.some(isKept) ? side : undefined));
   const last = newer(sides[0]?.last, sides[1]?.last, ({ currentAt }) => currentAt);
   const failure = newer(known?.failure, news.failure, ({ at }) => at);
+  const looked = newer(known?.looked, news.looked, ({ at }) => at);
   const times = [...(known?.madeAt ?? []), ...news.madeAt]
     .filter(isKept)
     .toSorted((a, b) => msOf(b) - msOf(a));
@@ -86,6 +87,7 @@ export function merged(known: BackupRecord | undefined, news: BackupRecord): Bac
     ...(last && { last }),
     madeAt: times.filter((at, index) => hourOf(at) !== hourOf(times[index - 1])).slice(0, TIMES_MAX),
     ...(failure && isKept(failure.at) && { failure }),
+    ...(last && looked && times.every((at) => msOf(at) < msOf(looked.at)) && { looked }),
     ...(forgottenAt !== undefined && { forgottenAt }),
   };
 }
@@ -106,7 +108,7 @@ export function lastBackupOf(
   record: BackupRecord,
   { name, nowMs }: { name: string; nowMs: number },
 ): LastBackup | undefined {
-  const { domain, last, madeAt, failure } = record;
+  const { domain, last, madeAt, failure, looked } = record;
   if (last === undefined && failure === undefined) return undefined;
   const gaps = madeAt.slice(1).map((at, index) => msOf(madeAt[index]!) - msOf(at));
   const gapMs = Math.max(0, ...gaps);
@@ -118,6 +120,7 @@ export function lastBackupOf(
     name,
     ...(last && { last, ageSeconds: ageMs! / 1000 }),
     isOverdue: ageMs !== undefined && ageMs > limitMs,
+    ...(looked?.isMissing && { isMissing: true }),
     ...(hasFailed && { failure }),
   };
 }

@@ -27,6 +27,7 @@ import { domainHere } from "../names.ts";
 import { roughly } from "../words.ts";
 import { BackupRecords, lastBackupOf, withoutReplaced } from "./backup-records.ts";
 import { Exclusion } from "./excluded-host.ts";
+import { FolderWatch } from "./folder-watch.ts";
 import { isOverdue, scheduleField, scheduleIn } from "./vm-schedule.ts";
 
 /** A lost VM's last backup and replicas. `copies` come from live hosts, `published` from its placement record. */
@@ -97,12 +98,14 @@ export class LastBackups {
   readonly #deps: ApiDeps;
   readonly #exclusion: Exclusion;
   readonly #records: BackupRecords;
+  readonly #folders: FolderWatch;
   readonly #asked = new Map<string, { atMs: number; answered: Promise<void> }>();
 
   constructor(deps: ApiDeps) {
     this.#deps = deps;
     this.#exclusion = new Exclusion(deps);
     this.#records = new BackupRecords(join(deps.dataDir, "last-backups.json"), deps.log);
+    this.#folders = new FolderWatch(this.#records, (news) => this.#spread(news), deps.log);
     // If this host stores backup records for others, fetch the records it missed while down or before joining.
     deps.membership.onChange(({ host, from, to }) => {
       if (to !== "alive" || from === to || !this.#witnesses().includes(deps.self)) return;
@@ -152,10 +155,14 @@ export class LastBackups {
       ...(failure !== undefined && { failure: { at: now, hostName, reason: failure } }),
       ...(forget && { forgottenAt: now }),
     };
-    await this.#add([withoutReplaced((await this.#records.all()).get(domain), news)]);
-    const record = (await this.#records.all()).get(domain);
-    if (record !== undefined) await this.#tell(record);
+    await this.#spread(withoutReplaced((await this.#records.all()).get(domain), news));
     return { domain };
+  }
+
+  async #spread(news: BackupRecord): Promise<void> {
+    await this.#add([news]);
+    const record = (await this.#records.all()).get(news.domain);
+    if (record !== undefined) await this.#tell(record);
   }
 
   /** Throws HOST_EXCLUDED if other hosts may have restored this host's VM, and cannot tell it so. */
@@ -170,6 +177,7 @@ export class LastBackups {
   }
 
   async told(): Promise<BackupRecord[]> {
+    await this.#folders.look();
     return [...(await this.#records.all()).values()].map(forMembers);
   }
 
@@ -208,6 +216,7 @@ export class LastBackups {
   }
 
   async #recorded(vms: readonly KnownVm[]): Promise<LastBackup[]> {
+    await this.#folders.look();
     const [records, nowMs] = [await this.#records.all(), Date.now()];
     return vms.flatMap(({ id, name, host }) => {
       const record = records.get(id);
@@ -247,9 +256,9 @@ export class LastBackups {
 
   /** Stores another host's records. */
   async take(told: readonly BackupRecord[]): Promise<void> {
-    const isCredible = ({ domain, last, madeAt, failure, forgottenAt }: BackupRecord): boolean =>
+    const isCredible = ({ domain, last, madeAt, failure, looked, forgottenAt }: BackupRecord): boolean =>
       this.#deps.placements.view(domain) !== undefined &&
-      [last?.currentAt, ...madeAt, failure?.at, forgottenAt].every(
+      [last?.currentAt, ...madeAt, failure?.at, looked?.at, forgottenAt].every(
         (at) => at === undefined || Date.parse(at) < Date.now() + FUTURE_MS_MAX,
       );
     await this.#add(told.filter(isCredible).map(forMembers));

@@ -88,6 +88,10 @@ export const BackupRecord = z.strictObject({
     .strictObject({ at: Time, hostName: Text, reason: Text })
     .describe("the last backup that failed")
     .exactOptional(),
+  looked: z
+    .strictObject({ at: Time, isMissing: z.boolean() })
+    .describe("when the folder of the last backup has last vanished or come back")
+    .exactOptional(),
   forgottenAt: Time.describe("backups up to this time are not reported any more").exactOptional(),
 });
 export type BackupRecord = z.infer<typeof BackupRecord>;
@@ -98,6 +102,7 @@ export const LastBackup = z.strictObject({
   last: BackupRecord.shape.last,
   ageSeconds: Seconds.describe("the time since `last.currentAt`").exactOptional(),
   isOverdue: z.boolean().describe("true if the next backup has not come in the usual time"),
+  isMissing: z.literal(true).describe("the folder of `last` was deleted, or is not mounted").exactOptional(),
   scheduledTo: z.string().describe("the folder of the VM's schedule, if it has one").exactOptional(),
   failure: BackupRecord.shape.failure.describe("absent if a good backup has followed"),
 });
