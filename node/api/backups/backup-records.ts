@@ -55,7 +55,8 @@ export class BackupRecords {
       }
       if (!isChanged) return stored;
       for (const domain of [...records.keys()]) if (!(await exists(domain))) records.delete(domain);
-      return { format: FORMAT, records: [...records.values()] };
+      // The folders are looked at again after a restart.
+      return { format: FORMAT, records: [...records.values()].map(({ looked: _, ...record }) => record) };
     });
   }
 
