@@ -1,5 +1,6 @@
 /** `npm run bench -- NAME [options]`: compares two or more ways of doing the same thing, in one run on one machine. */
 
+import { runAnyHost } from "./any-host.ts";
 import { runBackups } from "./backups.ts";
 import { runBusy } from "./busy.ts";
 import { runGuestIo } from "./guest-io.ts";
@@ -15,6 +16,7 @@ import { runWayBack } from "./way-back.ts";
 import { runXenTracker } from "./xen-tracker.ts";
 
 const BENCHES: Record<string, (args: readonly string[]) => Promise<boolean>> = {
+  "any-host": runAnyHost,
   backups: runBackups,
   busy: runBusy,
   "guest-io": runGuestIo,
