@@ -26,6 +26,10 @@ export type Look = { colorScheme?: "light" | "dark"; width?: number; role?: "vie
  */
 export type Tab = { page: Page; complaints: string[]; answersMs: number[] };
 
+/** The page reads these on a timer, so it may meet a guest that is being shut down or is frozen. That refusal is right. */
+const POLLED = /\/(?:plan|map)(?:\?|$)/;
+const PASSING = /"code": ?"DOMAIN_(?:STOPPING|FROZEN)"/;
+
 export class Visitors {
   readonly #browser: Browser;
 
@@ -55,7 +59,17 @@ export class Visitors {
     page.setDefaultTimeout(60_000);
     const complaints: string[] = [];
     page.on("console", (message) => {
-      if (message.type() === "error") complaints.push(`${message.text()} ${message.location().url}`);
+      const { url } = message.location();
+      if (message.type() === "error" && !POLLED.test(url)) complaints.push(`${message.text()} ${url}`);
+    });
+    page.on("requestfailed", (request) => {
+      if (POLLED.test(request.url()) && request.failure()?.errorText !== "net::ERR_ABORTED")
+        complaints.push(`${request.failure()?.errorText} ${request.url()}`);
+    });
+    page.on("response", async (response) => {
+      if (response.ok() || !POLLED.test(response.url())) return;
+      const text = await response.text().catch(String);
+      if (!PASSING.test(text)) complaints.push(`${text} ${response.url()}`);
     });
     page.on("pageerror", ({ message }) => complaints.push(message));
     const answersMs: number[] = [];
