@@ -47,6 +47,18 @@ test("only a typed --keep lowers that number, and not one that the VM's host sho
 });
 
 test.each([
+  ["has gone to another host", [{ hostName: "alpha", keep: 3 }], false],
+  ["has come back", [{ hostName: "beta", keep: 3 }], true],
+])("`protect` without --keep, for a former host whose schedule %s", (_, schedules, mustKeep) => {
+  listed.arrivedAt("beta");
+  listed.accept(onBeta(points(3, 2, 1)), [{ hostName: "alpha", keep: 3 }]);
+  listed.arrivedAt("gamma");
+  listed.accept(onBeta(points(3, 2, 1)), schedules);
+  listed.typed(command("gamma", "protect web --on beta"));
+  expect(lossIn(points(4)) !== undefined).toBe(mustKeep);
+});
+
+test.each([
   ["beta", "purge web", false],
   ["beta", "destroy web --purge", false],
   ["alpha", "migrate web beta --drop-points", false],

@@ -28,6 +28,8 @@ export class ListedStates {
   readonly #keeps = new Map<string, { now: number; least: number }>();
   /** The hosts to which the VM has come since the last step. */
   readonly #arrivals = new Set<string>();
+  /** The hosts whose schedule has gone to another host when the VM moved. A new one for them has the default terms. */
+  readonly #relieved = new Set<string>();
   /** By host: the disks with which it has taken the VM over since the last step. */
   readonly #adoptions = new Map<string, State>();
 
@@ -41,7 +43,9 @@ export class ListedStates {
     const [on, keep] = [optionOf(step, "--on"), optionOf(step, "--keep")];
     if (verbOf(step) === "sojourn purge" || words.includes("--purge")) this.giveUp(host);
     if (words.includes("--drop-points")) this.giveUp(optionOf(step, "--to") ?? words[3]!);
-    if (on !== undefined && keep !== undefined) this.#want(on, Number(keep));
+    if (on === undefined) return;
+    const isNew = verbOf(step) === "sojourn protect" && this.#relieved.delete(on);
+    if (keep !== undefined || isNew) this.#want(on, Number(keep ?? 1));
   }
 
   /** Notes that the operator or an accident has taken this host's states. */
@@ -81,6 +85,8 @@ export class ListedStates {
   accept(lists: Lists, schedules: readonly Schedule[]): void {
     for (const [host, list] of lists) this.#lists.set(host, list);
     if (this.#arrivals.size > 0) for (const { hostName, keep = 1 } of schedules) this.#want(hostName, keep);
+    for (const host of this.#arrivals) this.#relieved.add(host);
+    for (const { hostName } of schedules) this.#relieved.delete(hostName);
     for (const [host, keep] of this.#keeps) if (lists.has(host)) keep.least = keep.now;
     this.#arrivals.clear();
     this.#adoptions.clear();
