@@ -111,6 +111,8 @@ test("every host says that the last backup's folder is missing, until it is back
     expect((await sojourn(host, "list")).stdout).toMatch(/ago, MISSING/);
     expect((await sojourn(host, "status")).stdout).toContain("its folder is MISSING");
   }
+  // 0.6.0 would not read a list with this field.
+  expect(readFileSync(join(alpha.dataDir, "last-backups.json"), "utf8")).not.toContain("looked");
   renameSync(join(top, "away"), join(top, "web"));
   await until("the news", async () => !(await show(beta)).backup!.isMissing);
   expect((await sojourn(alpha, "list")).stdout).not.toContain("MISSING");

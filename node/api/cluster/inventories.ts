@@ -9,7 +9,14 @@ import { KEPT_MS_PER_HOST } from "../health/cluster-health.ts";
 type Deps = Pick<ApiDeps, "self" | "data" | "reader" | "membership" | "placements" | "eventLog">;
 
 /** `news`: the highest sequence number of the host's placement records when it was asked. */
-type Question = { atMs: number; news: number; answered: Promise<void>; answer?: Inventory | undefined };
+type Question = {
+  atMs: number;
+  news: number;
+  answered: Promise<void>;
+  answer?: Inventory | undefined;
+  /** Whether a caller has stopped waiting for the answer. */
+  isLate?: boolean;
+};
 
 /** One call asks at most this many hosts. In a larger cluster, the next call asks the next ones. */
 const ASKED_MAX = 64;
@@ -62,8 +69,7 @@ export class Inventories {
       const question = this.#question(ask, { news, answer: last?.answer });
       this.#questions.set(host, question);
       void question.answered.then(() => {
-        const isLate = question.answer !== undefined && performance.now() - question.atMs >= WAIT_MS;
-        if (isLate && last?.news !== news) eventLog.changes.noteLateReport();
+        if (question.isLate && question.answer && last?.news !== news) eventLog.changes.noteLateReport();
       });
     }
   }
@@ -80,7 +86,10 @@ export class Inventories {
   }
 }
 
-async function untilAnswered({ atMs, answered }: Question): Promise<void> {
-  const leftMs = Math.ceil(atMs + WAIT_MS - performance.now());
-  if (leftMs > 0) await untilAborted(answered, AbortSignal.timeout(leftMs)).catch(() => undefined);
+async function untilAnswered(question: Question): Promise<void> {
+  const leftMs = Math.ceil(question.atMs + WAIT_MS - performance.now());
+  if (leftMs <= 0) return;
+  await untilAborted(question.answered, AbortSignal.timeout(leftMs)).catch(() => {
+    question.isLate = true;
+  });
 }

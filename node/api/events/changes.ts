@@ -15,7 +15,7 @@ export type ChangesDeps = {
   ask(host: string, after: string | undefined, timeoutMs: number): Promise<string>;
 };
 
-/** `host`: the other host on which something has changed; undefined for this one. */
+/** `host`: the other host on which something has changed; undefined for this one, and for a late report. */
 type Listener = (host: string | undefined) => void;
 
 /** A request is answered after this time, even if nothing has changed. */

@@ -94,8 +94,9 @@ export class ClusterHealth {
     this.#deps = deps;
     this.#now = now;
     deps.eventLog.changes.onChange((host) => {
+      if (host === undefined) return;
       for (const questions of Object.values(this.#questions)) {
-        const question = questions.get(host ?? "");
+        const question = questions.get(host);
         if (question !== undefined) question.news = OUTDATED;
       }
     });
