@@ -162,10 +162,14 @@ export class HostVbds {
    * data. Opening that for a backup or a takeover must not make it ours.
    */
   async #recognised(record: DomainRecord, { hasGuest }: { hasGuest: boolean }): Promise<VbdRecord[]> {
+    const all = await this.vbdsOf(record);
     const known: VbdRecord[] = [];
-    for (const vbd of await this.vbdsOf(record))
+    for (const vbd of all)
       if (hasGuest || (await this.gate.refuseForeign(vbd).catch(() => undefined))) known.push(vbd);
-    return known;
+    if (known.length === all.length) return all;
+    // A guest may have begun to write since the disks were found unchanged.
+    const { state } = await hypervisorOf(this.#deps, record.hypervisor).status(record.id);
+    return isOff(state) ? known : all;
   }
 
   /**

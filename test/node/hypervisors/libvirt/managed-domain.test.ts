@@ -29,6 +29,7 @@ import {
 } from "../../../../node/data/domains/copies/former-copies.ts";
 import { leftOverOf } from "../../../../node/data/domains/copies/left-over.ts";
 import { filesIn, removeItems } from "../../../../node/data/domains/copies/left-over-items.ts";
+import { identified } from "../../../../node/data/domains/disks/vbd-identity.ts";
 import { noteEnd } from "../../../../node/data/domains/guests/guest-end.ts";
 import { HostDomains } from "../../../../node/data/domains/host-domains.ts";
 import { layersIn } from "../../../../node/data/domains/layers/host-layers.ts";
@@ -713,4 +714,21 @@ test("a disk that is attached between `fit` and the survey fails the snapshot, a
   const surveyed = await domains.surveyToSave(fitted);
   await expect(domains.disks.refuseChanged(surveyed)).rejects.toThrow("has just changed the disk vdz");
   expect((await domains.fit(surveyed)).vbds.map(({ name }) => name)).toEqual(["vda", "vdz"]);
+});
+
+test.each([
+  ["running (booted)", true],
+  ["shut off (unknown)", false],
+])("a disk with new data stays the VM's own when it closes, if its guest is %s: %s", async (state, isOwn) => {
+  const { vbds } = domains;
+  const vbd = (await metadata.vbds.get(ID, "vda"))!;
+  writeFileSync(disk, Buffer.alloc(VBD.sizeBytes, 1));
+  await vbds.gate.accept([vbd]);
+  // So it looks if a guest writes for the first time after its disk's identity was compared.
+  writeFileSync(disk, Buffer.alloc(VBD.sizeBytes, 2));
+  await metadata.journal.commit({ vbds: [await identified(vbd)] });
+  says(state);
+  await vbds.open(record);
+  const [closed] = await vbds.identify(record);
+  expect((await vbds.gate.examine(closed!)).foreign === undefined).toBe(isOwn);
 });
