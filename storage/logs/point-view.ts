@@ -16,6 +16,7 @@ import { StorageError } from "../errors.ts";
 import { SUM_UNKNOWN, sumsOf } from "../sums/block-sum.ts";
 import type { SumFile } from "../sums/sum-file.ts";
 import { inWholeBlocks, withLostData } from "../sums/summed-store.ts";
+import type { Overlaid } from "./undo-index.ts";
 import type { UndoSegment } from "./undo-log.ts";
 
 /**
@@ -59,15 +60,13 @@ export class PointView extends ReadOnlyStore {
           (block) => !segments.some(({ blocks }) => block < blocks.blockCount && blocks.has(block)),
         );
         if (lost !== undefined) throw this.#check?.errorFor(lost) ?? unreadableError(lost);
-        // Apply the oldest log last: if several logs have a block, the oldest has its contents at the point.
-        for (const segment of segments.toReversed()) replace(segment, offset, target);
-        if (this.#check === undefined) return;
         const run = blocksTouched(offset, target.length);
+        const sums = this.#check?.sums.expected(run);
+        overlay(segments, run, { contents: target, sums });
+        if (sums === undefined) return;
         const found = sumsOf(target);
-        const bad = sumsAtPoint(this.#check.sums, segments, run).findIndex(
-          (sum, at) => sum !== SUM_UNKNOWN && sum !== found[at],
-        );
-        if (bad >= 0) throw this.#check.errorFor(run.start + bad);
+        const bad = sums.findIndex((sum, at) => sum !== SUM_UNKNOWN && sum !== found[at]);
+        if (bad >= 0) throw this.#check!.errorFor(run.start + bad);
       },
     );
   }
@@ -104,8 +103,7 @@ export class PointView extends ReadOnlyStore {
 /** Returns the checksums that the blocks had at the recovery point. */
 export function sumsAtPoint(present: SumFile, segments: readonly UndoSegment[], run: BlockRun): Uint32Array {
   const sums = present.expected(run);
-  for (const segment of segments.toReversed())
-    for (const saved of runsIn(segment.blocks, run)) sums.set(segment.sums(saved), saved.start - run.start);
+  overlay(segments, run, { sums });
   return sums;
 }
 
@@ -134,11 +132,7 @@ function blocksOf(segments: readonly UndoSegment[]): BlockBitmap[] {
   return segments.map(({ blocks }) => blocks);
 }
 
-function replace(segment: UndoSegment, offset: number, target: Uint8Array): void {
-  for (const run of runsIn(segment.blocks, blocksTouched(offset, target.length))) {
-    const contents = Buffer.allocUnsafe(run.count * BLOCK_SIZE_BYTES);
-    segment.read(run, contents);
-    const at = run.start * BLOCK_SIZE_BYTES - offset;
-    target.set(contents.subarray(Math.max(0, -at), target.length - at), Math.max(0, at));
-  }
+function overlay(segments: readonly UndoSegment[], run: BlockRun, target: Overlaid): void {
+  // Apply the oldest log last: if several logs have a block, the oldest has its contents at the point.
+  for (const segment of segments.toReversed()) segment.overlay(run, target);
 }

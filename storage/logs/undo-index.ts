@@ -2,13 +2,14 @@
 
 import { BLOCK_SIZE_BYTES, type BlockRun } from "../../protocol/units.ts";
 import type { ByteFile } from "../files/byte-file.ts";
-import { encodeSums, SUM_UNKNOWN, SUM_ZERO } from "../sums/block-sum.ts";
+import { SUM_UNKNOWN, SUM_ZERO } from "../sums/block-sum.ts";
 import type { PlacedRecord } from "./undo-record.ts";
 
-/** Blocks whose contents lie one after the other in the file, from `at` on. */
-type PlacedRun = BlockRun & { at: number; sumsAt: number | undefined };
+/** Blocks of one record. `before`: how many blocks precede them in its contents. Blocks of zeroes have no record. */
+type PlacedRun = BlockRun & { record: Pick<PlacedRecord, "contentsAt" | "sums"> | undefined; before: number };
 
-const SUM_BYTES = 4;
+/** Where the old contents of a run of blocks go, and their checksums. The last block of `contents` may be short. */
+export type Overlaid = { contents?: Uint8Array; sums?: Uint32Array | undefined };
 
 export class UndoIndex {
   /** How many of the undo log's records were added to this index. */
@@ -17,55 +18,35 @@ export class UndoIndex {
   readonly #runs: PlacedRun[] = [];
   #isSorted = true;
 
-  add({ data, contentsAt, sums, sumsAt }: PlacedRecord): void {
+  add({ data, zeroes, contentsAt, sums }: PlacedRecord): void {
+    const record = { contentsAt, sums };
     let before = 0;
     for (const { start, count } of data.runs()) {
-      const at = contentsAt + before * BLOCK_SIZE_BYTES;
-      this.#runs.push({
-        start,
-        count,
-        at,
-        sumsAt: sums.length > 0 ? sumsAt + before * SUM_BYTES : undefined,
-      });
+      this.#runs.push({ start, count, record, before });
       before += count;
     }
+    for (const { start, count } of zeroes.runs())
+      this.#runs.push({ start, count, record: undefined, before: 0 });
     this.records += 1;
     this.#isSorted = false;
   }
 
-  /** Reads the old contents of blocks that the log has saved. A block that is in no run was all zero, and reads as zero. */
-  read(file: ByteFile, wanted: BlockRun, target: Uint8Array): void {
-    target.fill(0);
-    for (const { run, skipped, from, to } of this.#partsOf(wanted))
-      file.pread(
-        run.at + skipped * BLOCK_SIZE_BYTES,
-        target.subarray(from * BLOCK_SIZE_BYTES, to * BLOCK_SIZE_BYTES),
-      );
-  }
-
-  /** Returns the saved checksums of the wanted blocks. */
-  sums(file: ByteFile, wanted: BlockRun): Uint32Array {
-    const sums = new Uint32Array(wanted.count).fill(SUM_ZERO);
-    for (const { run, skipped, from, to } of this.#partsOf(wanted)) {
-      if (run.sumsAt === undefined) sums.fill(SUM_UNKNOWN, from, to);
-      else file.pread(run.sumsAt + skipped * SUM_BYTES, encodeSums(sums.subarray(from, to)));
-    }
-    return sums;
-  }
-
-  /** Yields the runs that overlap a range. `from` and `to` are relative to the range, `skipped` to `run`. */
-  *#partsOf({
-    start,
-    count,
-  }: BlockRun): Generator<{ run: PlacedRun; skipped: number; from: number; to: number }> {
+  /** Puts in those blocks of the run that the log has saved, and leaves the others as they are. */
+  overlay(file: ByteFile, { start, count }: BlockRun, { contents, sums }: Overlaid): void {
     if (!this.#isSorted) this.#runs.sort((a, b) => a.start - b.start);
     this.#isSorted = true;
-    const end = start + count;
     for (let index = this.#firstEndingAfter(start); index < this.#runs.length; index++) {
       const run = this.#runs[index]!;
-      if (run.start >= end) break;
-      const [from, to] = [Math.max(start, run.start), Math.min(end, run.start + run.count)];
-      yield { run, skipped: from - run.start, from: from - start, to: to - start };
+      const [from, to] = [Math.max(0, run.start - start), Math.min(count, run.start + run.count - start)];
+      if (from >= count) break;
+      const { record } = run;
+      const first = run.before + start + from - run.start;
+      const target = contents?.subarray(from * BLOCK_SIZE_BYTES, to * BLOCK_SIZE_BYTES);
+      if (record === undefined) target?.fill(0);
+      else if (target !== undefined) file.pread(record.contentsAt + first * BLOCK_SIZE_BYTES, target);
+      if (sums === undefined) continue;
+      for (let at = from; at < to; at++)
+        sums[at] = record === undefined ? SUM_ZERO : (record.sums[first + at - from] ?? SUM_UNKNOWN);
     }
   }
 

@@ -32,7 +32,7 @@ import { SerialQueue } from "../queues.ts";
 import { crc32, SUM_MIN, SUM_UNKNOWN } from "../sums/block-sum.ts";
 import type { SumFile } from "../sums/sum-file.ts";
 import { SummedStore } from "../sums/summed-store.ts";
-import { UndoIndex } from "./undo-index.ts";
+import { type Overlaid, UndoIndex } from "./undo-index.ts";
 import {
   encodeUndoHeader,
   headerBytesOf,
@@ -72,6 +72,8 @@ export interface UndoSegment {
   read(run: BlockRun, target: Uint8Array): void;
   /** Returns the blocks' old checksums. The whole run must be in `blocks`. */
   sums(run: BlockRun): Uint32Array;
+  /** Puts in the old contents and checksums of those blocks of the run that are in `blocks`. */
+  overlay(run: BlockRun, target: Overlaid): void;
 }
 
 export class UndoLog implements OldContents, UndoSegment {
@@ -83,7 +85,7 @@ export class UndoLog implements OldContents, UndoSegment {
   readonly #starts: number[] = [];
   #end = 0;
   #id = "";
-  /** Finds a block's old contents in the file. Filled only when `read` is called, because most logs are never read. */
+  /** Finds a block's old contents in the file. */
   #index = new UndoIndex();
   /** The batch to which blocks can still be added. */
   #open: Batch | undefined;
@@ -137,21 +139,27 @@ export class UndoLog implements OldContents, UndoSegment {
   }
 
   read(run: BlockRun, target: Uint8Array): void {
-    this.#indexFor(run).read(this.#file, run, target);
+    assert(this.has(run), "blocks that the log has");
+    this.overlay(run, { contents: target });
   }
 
   sums(run: BlockRun): Uint32Array {
-    return this.#indexFor(run).sums(this.#file, run);
+    assert(this.has(run), "blocks that the log has");
+    const sums = new Uint32Array(run.count);
+    this.overlay(run, { sums });
+    return sums;
   }
 
-  #indexFor(run: BlockRun): UndoIndex {
-    assert(this.has(run), "blocks that the log has");
+  overlay(run: BlockRun, target: Overlaid): void {
+    // Most logs are never read, so they get no index before a block is wanted.
+    if (this.#saved.next(Math.min(run.start, this.#saved.blockCount), run.start + run.count) === undefined)
+      return;
     while (this.#index.records < this.#starts.length) {
       const record = readUndoHeader(this.#file, this.#starts[this.#index.records]!);
       if (record === undefined) throw corrupt(this.#index.records);
       this.#index.add(record);
     }
-    return this.#index;
+    this.#index.overlay(this.#file, run, target);
   }
 
   /** Throws `STORAGE_CORRUPT` if the log has fewer than `blocksMin` blocks, as when its file has lost its end. */

@@ -41,7 +41,7 @@ export type UndoRecord = {
 };
 
 /** Where a record is in the file. */
-export type PlacedRecord = UndoRecord & { start: number; sumsAt: number; contentsAt: number; end: number };
+export type PlacedRecord = UndoRecord & { start: number; contentsAt: number; end: number };
 
 export const LOG_ID_BYTES = 16;
 
@@ -99,7 +99,6 @@ export function readUndoHeader(file: ByteFile, start: number): PlacedRecord | un
     contentsCrc32: bytes.readUInt32LE(20),
     sums: decodeSums(bytes.subarray(sumsAt, sumsAt + bytes.readUInt32LE(60))),
     start,
-    sumsAt: start + sumsAt,
     contentsAt,
     end: contentsAt + data.population * BLOCK_SIZE_BYTES,
   };

@@ -1,7 +1,7 @@
 import { mkdtempSync, readdirSync, rmSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
-import { afterAll, describe, expect, it } from "vitest";
+import { afterAll, describe, expect, it, onTestFinished } from "vitest";
 import { BlockBitmap } from "../../../protocol/block-bitmap.ts";
 import { BLOCK_SIZE_BYTES, blockCountOf } from "../../../protocol/units.ts";
 import type { BlockStore } from "../../../storage/blocks/block-store.ts";
@@ -9,7 +9,7 @@ import { CutStore } from "../../../storage/blocks/cut-store.ts";
 import { FileBlockStore } from "../../../storage/blocks/file-block-store.ts";
 import { ScratchStore } from "../../../storage/blocks/scratch-store.ts";
 import { changedBlocks, PointView } from "../../../storage/logs/point-view.ts";
-import type { UndoSegment } from "../../../storage/logs/undo-log.ts";
+import { UndoLog } from "../../../storage/logs/undo-log.ts";
 import {
   blockStoreContract,
   bytesOf,
@@ -32,14 +32,12 @@ async function filledCopy(): Promise<{ copy: FileBlockStore; before: Uint8Array 
   return { copy, before: await bytesOf(copy) };
 }
 
-/** Keeps these blocks as they are now, as an undo log does. */
-async function saved(copy: BlockStore, blocks: number[]): Promise<UndoSegment> {
-  const all = Buffer.concat([await bytesOf(copy), Buffer.alloc(B)]);
-  return {
-    blocks: BlockBitmap.of(blockCountOf(copy.sizeBytes), blocks),
-    sums: ({ count }) => new Uint32Array(count),
-    read: ({ start, count }, target) => target.set(all.subarray(start * B, (start + count) * B)),
-  };
+/** Returns an undo log with these blocks as they are now. */
+async function saved(copy: BlockStore, blocks: number[]): Promise<UndoLog> {
+  const log = await UndoLog.open(newPath(), copy);
+  onTestFinished(() => log.close());
+  await log.save(copy, [...BlockBitmap.of(blockCountOf(copy.sizeBytes), blocks).runs()]);
+  return log;
 }
 
 /** Runs `meanwhile` once, after the store has read and before it answers. */
@@ -89,6 +87,17 @@ describe("a view of a point", () => {
     expect([...changedBlocks([first, second], SIZE_BYTES)]).toEqual([2, 3, 4, 15, 20]);
     expect([...changedBlocks([first, second], 4 * B)]).toEqual([2, 3]);
     expect(() => view.write()).toThrow(/STORAGE_READ_ONLY/);
+    await view.close();
+  });
+
+  it("shows zeroes where a long hole has got data since", async () => {
+    const copy = FileBlockStore.create(newPath(), { sizeBytes: 600 * B });
+    await copy.write(599 * B, pattern(B, 1));
+    const before = await bytesOf(copy);
+    const log = await saved(copy, [...BlockBitmap.full(600)]);
+    await copy.write(0, pattern(600 * B, 2));
+    const view = new PointView(copy, { segments: () => [log], rollBacks: () => 0 });
+    expectSameBytes(await bytesOf(view), before);
     await view.close();
   });
 
