@@ -67,17 +67,18 @@ const protect: Action = {
     model.choices.chose(on);
     vm.schedules.set(on, { everySeconds, isThrottled });
     model.wasThrottled ||= isThrottled;
+    const isFailover = step.words.includes("--failover");
+    vm.hasFailover ||= isFailover;
+    // Failover boots a VM that has crashed.
+    if (isFailover && vm.state === "crashed") vm.state = "running";
     if (!receivers(operator).includes(on)) return;
     await untilPoint(operator, on, 0);
-    if (step.words.includes("--failover")) await untilReady(operator);
+    if (isFailover) await untilReady(operator);
   },
 };
 
 async function untilReady(operator: Operator): Promise<void> {
   const { vm } = operator.model;
-  vm.hasFailover = true;
-  // Failover boots a VM that has crashed.
-  if (vm.state === "crashed") vm.state = "running";
   if (vm.state !== "running") return;
   await eventually(async () => {
     const { restart } = await operator.show(vm.owner);
