@@ -9,7 +9,7 @@ import { ALLOWED_SKIPS } from "./allowed-skips.ts";
 /** Starts of daemons are the largest cost of a run. Unlike a time, their number is the same on every machine. */
 export const DAEMON_STARTS_MAX = 520;
 
-const FAILURE_CHARS = 300;
+const FAILURE_CHARS = 800;
 
 type Failure = { where: string; error: SerializedError };
 type Cost = { name: string; wall: number; cpu: number; starts: number };

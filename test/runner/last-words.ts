@@ -10,6 +10,7 @@ import { beforeEach } from "vitest";
 
 const DAEMON_TAIL_CHARS = 6000;
 const GUEST_TAIL_CHARS = 1000;
+const WARNINGS = 3;
 
 beforeEach(({ onTestFailed }) => {
   onTestFailed(({ task }) => {
@@ -31,5 +32,14 @@ function lastWordsIn(folder: string): string[] {
     globSync(join(folder, pattern)).map(
       (path) => `--- ${relative(folder, path)}\n${readFileSync(path, "latin1").slice(-chars)}`,
     );
-  return [...tail("*.log", DAEMON_TAIL_CHARS), ...tail("*/run/*/*.log", GUEST_TAIL_CHARS)];
+  const daemons = tail("*.log", DAEMON_TAIL_CHARS);
+  // The warnings come first, because the summary of a run has only the start of each failure.
+  const warnings = daemons.flatMap(
+    (text) => text.match(/^\{"time":"[^"]*","level":"(?:warn|error)".*/gm) ?? [],
+  );
+  return [
+    ...warnings.sort().reverse().slice(0, WARNINGS),
+    ...daemons,
+    ...tail("*/run/*/*.log", GUEST_TAIL_CHARS),
+  ];
 }
