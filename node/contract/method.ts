@@ -19,7 +19,10 @@ export type Forwarding<Params = never> = {
   to: "named" | "owner" | "by-handler";
   /** With `owner`: whether these parameters mean this host, wherever the VM is. */
   staysHere?(params: Params): boolean;
-  /** A second call with the same parameters does no harm. Such a method needs no ticket, which saves a round trip. */
+  /**
+   * A second call with the same parameters does no harm. Such a method needs no ticket, which saves a round trip. But it
+   * waits a minute for a host that is down, so use this only for calls that continue a command.
+   */
   isRepeatable?: true;
 };
 

@@ -97,10 +97,10 @@ export function adviceOf(
   if (!isMine)
     return `the VM is on ${row.hostName}; this host keeps a replica, so that it can come back quickly`;
   const how = row.state === "running" ? "runs" : `is ${row.state}`;
-  if (row.migration?.phase === "waiting")
-    return `it ${how} here, and waits for its turn to move to ${row.migration.toName}; cancelling is safe`;
-  if (row.migration !== undefined)
-    return `it ${how} here, on its way to ${row.migration.toName}; cancelling is safe`;
+  if (row.migration !== undefined) {
+    const way = row.migration.phase === "waiting" ? "and waits for its turn to move" : "on its way";
+    return `it ${how} here, ${way} to ${row.migration.toName}; ${toType`sojourn cancel ${row.name}`} is safe, and keeps it here`;
+  }
   if (row.state === "running") {
     const protect = row.protection?.length
       ? ""

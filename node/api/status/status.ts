@@ -382,6 +382,7 @@ function troubledMigrations({ migrations, now }: StatusFacts): StatusProblem[] {
     }
     const waits = linkLostAt === undefined ? 0 : (now.getTime() - Date.parse(linkLostAt)) / 1000;
     if (state !== "running" || waits < PATIENCE_SECONDS) return [];
+    const cancel = domainIs === "at-source" ? `; ${toType`sojourn cancel ${name}`} ends it` : "";
     return [
       {
         code: "MIGRATION_STUCK",
@@ -389,7 +390,7 @@ function troubledMigrations({ migrations, now }: StatusFacts): StatusProblem[] {
         domain: name,
         host: fromName,
         says: `The migration of ${name} waits for its link to ${toName} for ${roughly(waits)}`,
-        remedy: `the migration goes on by itself when ${toName} can be reached`,
+        remedy: `the migration goes on by itself when ${toName} can be reached${cancel}`,
       },
     ];
   });

@@ -21,14 +21,14 @@ export const backupScheduleMethods = {
     params: z.strictObject({ domain: reference, ...change }),
     result: BackupScheduled,
     audited: CHANGED,
-    forwarded: { ...TO_OWNER, isRepeatable: true },
+    forwarded: TO_OWNER,
   }),
   /** The same for this host's VMs, also later ones, unless they have their own. Each gets a subfolder of its name. */
   "schedule-all-backups": method({
     params: z.strictObject(change),
     result: z.array(BackupScheduled).readonly(),
     audited: CHANGED,
-    forwarded: { ...TO_NAMED_HOST, isRepeatable: true },
+    forwarded: TO_NAMED_HOST,
   }),
   /** Makes a run of the VM's schedule due now. Does not wait for it. */
   "run-backup": method({ params: domainParams, result: BackupScheduled, audited: [], forwarded: TO_OWNER }),
@@ -37,7 +37,7 @@ export const backupScheduleMethods = {
     params: z.strictObject({ folder: BackupPath, withdraw: z.literal(true).exactOptional() }),
     result: z.array(z.string()).readonly(),
     audited: ["folder", "withdraw"],
-    forwarded: { ...TO_NAMED_HOST, isRepeatable: true },
+    forwarded: TO_NAMED_HOST,
   }),
   "allowed-folders": method({ params: noParams, result: z.array(z.string()).readonly(), audited: false }),
   /** Lists the backup folders that this host has written for a VM. */

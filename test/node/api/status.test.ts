@@ -61,6 +61,14 @@ describe("when a user asks for the status", () => {
     expect(METHODS.status.result.parse(status)).toEqual(status);
   });
 
+  test("a stuck migration names its way out, until its VM is handed over", () => {
+    const remedyOf = (domainIs: Migration["domainIs"]) =>
+      statusOf({ ...fine, migrations: [{ ...migration, domainIs, linkLostAt: "2026-01-02T03:02:05Z" }] })
+        .wants[0]!.remedy;
+    expect(remedyOf("at-source")).toContain("`sojourn cancel web`");
+    expect(remedyOf("at-destination")).not.toContain("cancel");
+  });
+
   test("the VM of a silent host is not said to have stopped", () => {
     const silent = { ...fine, members: [alpha, { ...beta, state: "dead" as const }] };
     const sentenceOf = (...domains: DomainRow[]): string => statusOf({ ...silent, domains }).sentence;

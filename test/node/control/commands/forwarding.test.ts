@@ -85,6 +85,17 @@ test.each([
   expect(calls).toBe(1);
 });
 
+test("a new command for a host that is down is refused at once", async () => {
+  const { alpha } = await stage({});
+  const continuing = ["read-stream", "write-stream"];
+  for (const method of API_METHODS.filter(isForwardedByContract).filter(
+    (each) => !continuing.includes(each),
+  )) {
+    const sent = alpha.sender.send("gamma", { method, params: {}, by: "anna" });
+    await expect(sent, method).rejects.toMatchObject({ code: "PEER_UNREACHABLE" });
+  }
+});
+
 test("a command that has a meaning on this host stays here", async () => {
   const result = { domain: "id-of-web", name: "web", acknowledged: [] };
   const { alpha, beta } = await stage({}, { acknowledge: () => result });
