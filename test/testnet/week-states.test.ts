@@ -58,6 +58,11 @@ test.each([
   expect(lossIn(points(4)) !== undefined).toBe(mustKeep);
 });
 
+test("a new machine does not inherit the --keep of the host whose name it has", () => {
+  listed.replaced("beta");
+  expect(lossIn(points(4))).toBeUndefined();
+});
+
 test.each([
   ["beta", "purge web", false],
   ["beta", "destroy web --purge", false],

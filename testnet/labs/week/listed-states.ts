@@ -53,6 +53,11 @@ export class ListedStates {
     this.#lists.delete(host);
   }
 
+  /** Notes that a new machine has this host's name. It has none of the former one's terms. */
+  replaced(host: string): void {
+    this.#keeps.delete(host);
+  }
+
   /** Notes that the VM has come to this host, or has got its settings from a copy. Its schedules may be others now. */
   arrivedAt(host: string): void {
     this.#arrivals.add(host);

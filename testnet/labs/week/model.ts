@@ -261,6 +261,7 @@ export class Model {
     this.choices.revoked(host);
     for (const hosts of [this.down, this.lost, this.revoked, this.vm.schedules]) hosts.delete(host);
     this.deletedCopy(host);
+    this.listed.replaced(host);
   }
 
   /** Notes that the host has nothing of the VM any more. */
