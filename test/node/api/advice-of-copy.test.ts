@@ -1,6 +1,6 @@
 import { expect, test } from "vitest";
 import { adviceOf } from "../../../node/api/domains/advice.ts";
-import type { DomainRow } from "../../../node/contract/api.ts";
+import type { DomainRow, MigrationSummary } from "../../../node/contract/api.ts";
 
 const row: DomainRow = {
   id: "1",
@@ -22,7 +22,7 @@ test("a host with a copy names the VM's present host, not the one in its own rec
 });
 
 test("a VM on its way names the command that keeps it here", () => {
-  const migration = { phase: "memory-copy", toName: "alpha", connected: false } as DomainRow["migration"];
+  const migration = { phase: "memory-copy", toName: "alpha", connected: false } as MigrationSummary;
   expect(adviceOf({ ...row, migration }, { ...here, isMine: true })).toContain(
     "`sojourn cancel web` is safe",
   );
