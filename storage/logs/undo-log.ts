@@ -179,7 +179,7 @@ export class UndoLog implements OldContents, UndoSegment {
    * Merges the next newer undo log into this one, durably, so that the newer log can be deleted. Copies only the blocks
    * that this log lacks. May be repeated after a crash.
    */
-  async absorb(newer: UndoSegment): Promise<void> {
+  async absorb(newer: Pick<UndoSegment, "blocks" | "read" | "sums">): Promise<void> {
     const lacking = newer.blocks.clone();
     this.grow(lacking.blockCount);
     lacking.grow(this.#saved.blockCount, { isSet: false });
