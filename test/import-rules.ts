@@ -259,6 +259,7 @@ export const UNGATED: Record<string, readonly string[]> = {
     "data/attachment/copy-file",
     "data/domains/changes/new-vbd",
     "data/domains/changes/vbd-image",
+    "data/domains/disks/deleted-disks",
     "data/domains/guests/live-imports",
     "data/domains/host-domains",
     "data/recovery/fallback",

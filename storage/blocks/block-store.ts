@@ -57,6 +57,11 @@ export interface BlockStore {
     offset: number,
     length: number,
   ): readonly Extent[] | undefined | Promise<readonly Extent[] | undefined>;
+  /**
+   * Whether a block that reads as zero stays so until it is written. In a thin pool that does not zero, a write to a part of
+   * a new chunk uncovers old data in its rest. Absent if it always does.
+   */
+  keepsZeroes?(): Promise<boolean>;
   /** Extends the store to `sizeBytes`, after the underlying file or device grew. Absent if a store never grows. */
   grow?(sizeBytes: number): Completion;
   /** Waits for operations in flight, then closes. Idempotent. */

@@ -30,7 +30,7 @@ export class DeviceBlockStore extends FdBlockStore {
   readonly #isOwnThinVolume: boolean;
   /** The device's folder in sysfs, if it is a thin volume. */
   readonly #thinVolume: string | undefined;
-  #maySkipZeroes: Promise<boolean> | undefined;
+  #poolZeroes: Promise<boolean | undefined> | undefined;
   #zeroes: DeviceZeroes | undefined;
 
   private constructor(path: string, options: { fd: number; sizeBytes: number; readOnly: boolean }) {
@@ -79,17 +79,15 @@ export class DeviceBlockStore extends FdBlockStore {
     const device = { fd, threads: this.threads, write: this.writeBytes.bind(this) };
     const zeroes = (this.#zeroes ??= new DeviceZeroes(device, { mayDiscard: this.#isOwnThinVolume }));
     return this.inOrder(offset, length, async () => {
-      if (await (this.#maySkipZeroes ??= this.#keepsZeroes())) await zeroes.zero(offset, length);
+      if (await this.keepsZeroes()) await zeroes.zero(offset, length);
       else await this.zeroBytes(offset, length, { mayUnmap: false });
     });
   }
 
-  /**
-   * Whether a block that reads as zero stays so. In a pool that does not zero, a write to a part of a new chunk uncovers
-   * old data in its rest. Sojourn creates volumes only in pools that zero.
-   */
-  async #keepsZeroes(): Promise<boolean> {
-    return this.#thinVolume === undefined || ((await poolZeroes(this.#thinVolume)) ?? this.#isOwnThinVolume);
+  async keepsZeroes(): Promise<boolean> {
+    if (this.#thinVolume === undefined) return true;
+    // Sojourn creates volumes only in pools that zero.
+    return (await (this.#poolZeroes ??= poolZeroes(this.#thinVolume))) ?? this.#isOwnThinVolume;
   }
 
   override trim(offset: number, length: number): Completion {

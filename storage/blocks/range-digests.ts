@@ -17,6 +17,8 @@ import { knownZeroes } from "./zero-parts.ts";
 
 const PIECE_BYTES = 1 << 20;
 const REGION_BYTES = HASH_REGION_BLOCKS * BLOCK_SIZE_BYTES;
+/** No bytes are known to have this digest. */
+const UNLIKE_ANY = new Uint8Array(DIGEST_SIZE_BYTES);
 
 /** Which digests are meant: those of `count` blocks or regions (4 MiB each), beginning with number `start`. */
 export type DigestRange = { level: HashLevel; start: number; count: number };
@@ -30,6 +32,8 @@ export type DigestOptions = {
    * begins and ends with data is not read: `found` gets its blocks, and its digest is the other host's.
    */
   lacking?: { digests: Uint8Array; found(run: BlockRun): void } | undefined;
+  /** This copy will get the blocks that differ. If its zeroes may not last, they count as different, and so are written. */
+  isReceiver?: boolean;
 };
 
 /** The runs of a region that may have data, counted from the region's first block. */
@@ -59,6 +63,7 @@ export async function digestsOf(
   const put = (unit: number, found: Uint8Array): void =>
     digests.set(found, (unit - start) * DIGEST_SIZE_BYTES);
   const blocks = { start: from / BLOCK_SIZE_BYTES, count: blockCountOf(to - from) };
+  const lacksZeroes = options.isReceiver === true && (await store.keepsZeroes?.()) === false;
   let buffer: Buffer | undefined;
   for await (const { region, runs } of dataByRegion(store, blocks, options.signal)) {
     buffer ??= Buffer.allocUnsafeSlow(REGION_BYTES);
@@ -84,6 +89,8 @@ export async function digestsOf(
         put(region * HASH_REGION_BLOCKS + run.start, unitDigestsOf(part, BLOCK_SIZE_BYTES));
     }
     if (level !== "block") put(region, level === "region" ? digestOf(bytes) : sparseDigestOf(bytes, runs));
+    for (const block of lacksZeroes ? zeroBlocksIn(bytes, runs) : [])
+      put(level === "block" ? region * HASH_REGION_BLOCKS + block : region, UNLIKE_ANY);
     await setImmediate();
   }
   return new Uint8Array(digests);
@@ -142,6 +149,12 @@ function sparseDigestOf(region: Buffer, runs: readonly BlockRun[]): Uint8Array {
     }
   }
   return hash.update(bits).digest().subarray(0, DIGEST_SIZE_BYTES);
+}
+
+function* zeroBlocksIn(region: Buffer, runs: readonly BlockRun[]): Generator<number> {
+  for (const { start, count } of runs)
+    for (let block = start; block < start + count; block++)
+      if (isZero(partOf(region, { start: block, count: 1 }))) yield block;
 }
 
 function partOf(region: Buffer, run: BlockRun): Buffer {

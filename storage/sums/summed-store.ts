@@ -58,6 +58,10 @@ export class SummedStore<Store extends BlockStore = BlockStore> implements Block
     return this.file.sizeBytes;
   }
 
+  async keepsZeroes(): Promise<boolean> {
+    return (await this.file.keepsZeroes?.()) ?? true;
+  }
+
   async read(offset: number, target: Uint8Array, purpose?: "bulk"): Promise<void> {
     await inWholeBlocks({ offset, target, sizeBytes: this.sizeBytes }, async (start, blocks) => {
       const fill = this.#filler();

@@ -3,7 +3,7 @@
  * the test writes through their devices.
  */
 
-import { readFileSync } from "node:fs";
+import { existsSync, readFileSync } from "node:fs";
 import { writeFile } from "node:fs/promises";
 import { afterAll, afterEach, beforeAll, describe, expect, it, onTestFinished } from "vitest";
 import { watchGuests } from "../../node/hypervisors/libvirt/guest-watch.ts";
@@ -283,6 +283,17 @@ describe.skipIf(LACK !== undefined)(
       await expect.poll(() => sh(`virsh desc ${domain} --config`, beta)).toContain("late");
     });
 
+    it("an edit on the former host after the handover is kept in a file, and only such an edit", async () => {
+      await create("raw");
+      const kept = `${alpha.dataDir}/libvirt/defined/${(await sh(`virsh domuuid ${domain}`)).trim()}.edited.xml`;
+      await migrate();
+      await migrate(beta, alpha);
+      expect(existsSync(kept)).toBe(false);
+      await stalled("source-resumed", migrate, () => sh(`virsh desc ${domain} --config late`));
+      expect(readFileSync(kept, "utf8")).toContain("<description>late<");
+      expect(readFileSync(alpha.logPath, "utf8")).toContain(kept);
+    });
+
     it("a VM with a shared disk and a shared folder is saved without them, and keeps them in a restore", async () => {
       const parts = `<disk type='file' device='disk'><driver name='qemu' type='raw'/><source file='${IMAGES}/shared'/><target dev='vdb'/><shareable/></disk><filesystem><source dir='/var/tmp'/><target dir='media'/></filesystem>`;
       await create(
@@ -366,6 +377,17 @@ describe.skipIf(LACK !== undefined)(
       await expect(backedUp()).rejects.toThrow("is no longer the disk");
       await guestWrites();
       await keepGuestsDisk();
+      await migrate();
+      expect(await bytesOn(beta)).toEqual([FIRST, WRITTEN]);
+    });
+
+    it.each(["qcow2", "raw"])("a deleted %s disk is put back when `virsh` ends its guest", async (as) => {
+      await create(as);
+      await sh(`rm ${disk}`);
+      await guestWrites();
+      await sh(`virsh destroy ${domain}`);
+      await until("the file is back", () => existsSync(libvirt.path("alpha", disk)) || undefined);
+      await alpha.call("start", { domain });
       await migrate();
       expect(await bytesOn(beta)).toEqual([FIRST, WRITTEN]);
     });

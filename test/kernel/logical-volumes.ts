@@ -279,4 +279,26 @@ describe("zeroes on a thin volume", () => {
       expect(used).toBe(usedPercent);
     });
   }
+
+  const RECEPTIONS = {
+    "a move": () => beta.migrate(id, alpha),
+    "a recovery point": () => beta.protect(id, alpha).then(() => beta.point(id)),
+  };
+  for (const [title, receive] of Object.entries(RECEPTIONS))
+    test(`are written when ${title} compares it in a pool that does not zero`, async () => {
+      await leaveAlpha("thin");
+      await alpha.stop();
+      // The freed chunks keep their old data.
+      sh(`head -c 4M /dev/urandom | dd of=${VOLUME} bs=1M iflag=fullblock conv=fsync status=none`);
+      sh(`blkdiscard --force ${VOLUME} && lvchange --yes --zero n copies/pool`);
+      try {
+        boot();
+        await alpha.start();
+        await receive();
+        await expectEqualDisks();
+        expect(Number(sh("lvs --noheadings --options data_percent copies/web"))).toBe(100);
+      } finally {
+        sh("lvchange --yes --zero y copies/pool");
+      }
+    });
 });

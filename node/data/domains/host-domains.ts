@@ -28,6 +28,7 @@ import { imagesAmong, newVbds, qcow2Among } from "./changes/new-vbd.ts";
 import { sparingConfig } from "./changes/sparing-config.ts";
 import { refuseUnlessOff, removeDomain } from "./copies/purge.ts";
 import { awaitDisks, hangingDiskOf } from "./disks/answering-disks.ts";
+import { closeAndPutBack } from "./disks/deleted-disks.ts";
 import { refuseFullDisks, unlessFull } from "./disks/full-disks.ts";
 import { HostVbds, type HostVbdsDeps, hypervisorOf } from "./disks/host-vbds.ts";
 import { refuseOpenElsewhere, refuseOtherDomains } from "./disks/vbd-users.ts";
@@ -671,10 +672,13 @@ export class HostDomains {
     const left = this.vbds.attachment(record.id);
     if (left === undefined || (await this.vbds.postCopyOf(record)) !== undefined) return;
     if (!hasEnded(await this.hypervisor(record.hypervisor).status(record.id))) return;
-    await this.vbds.examineEnded(record);
-    const isKnown = await this.beginLastWindow(record.id);
-    if (isKnown) await left.distrustChanged();
-    await this.#closeEnded(record, { isKnown });
+    const close = async (): Promise<void> => {
+      await this.vbds.examineEnded(record);
+      const isKnown = await this.beginLastWindow(record.id);
+      if (isKnown) await left.distrustChanged();
+      await this.#closeEnded(record, { isKnown });
+    };
+    await closeAndPutBack(this.vbds.guestFiles(record.id)?.gone ?? [], close, this.#deps.log);
   }
 }
 

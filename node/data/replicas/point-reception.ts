@@ -262,7 +262,11 @@ export class PointReception {
       case "ask-hashes": {
         await this.#writer.idle();
         const { vbd, level, start, count } = message;
-        const digests = await digestsOf(this.#writer.store(vbd), { level, start, count }, { signal });
+        const digests = await digestsOf(
+          this.#writer.store(vbd),
+          { level, start, count },
+          { signal, isReceiver: true },
+        );
         return say(this.#channel, { type: "hashes", vbd, level, start, digests });
       }
       case "schedules": {

@@ -4,6 +4,7 @@
  *
  *     <folder>/<UUID>              empty
  *     <folder>/<UUID>.xml          Sojourn's copy, after a start or this definition was refused
+ *     <folder>/<UUID>.edited.xml   libvirt's last definition, if it was edited after the VM had left
  *     <folder>/<UUID>.migrated     from libvirt's hook: `virsh migrate` has moved the guest away
  *     <folder>/<UUID>.returning    the same, while `virsh migrate` brings it back
  *     <folder>/<UUID>.copied       see held-starts.ts
@@ -75,6 +76,18 @@ export class DefinedMarks {
     makeHookFolder(this.#folder);
     if (!keepsEdits || !(await this.isOffered(uuid))) await replaceFile(path, xml);
     return path;
+  }
+
+  /** Returns the file's path. */
+  async keepEdit(uuid: string, xml: string): Promise<string> {
+    const path = join(this.#folder, `${uuid}.edited.xml`);
+    makeHookFolder(this.#folder);
+    await replaceFile(path, xml);
+    return path;
+  }
+
+  async dropEdit(uuid: string): Promise<void> {
+    await rm(join(this.#folder, `${uuid}.edited.xml`), { force: true });
   }
 
   isOffered(uuid: string): Promise<boolean> {

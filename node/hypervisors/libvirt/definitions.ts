@@ -224,15 +224,20 @@ export class Definitions {
   async forget(uuid: string): Promise<void> {
     this.#refusals.delete(uuid);
     await this.#stays.forget(uuid);
+    await this.#marks.dropEdit(uuid);
     await this.#marks.clear(uuid);
   }
 
-  /** Makes libvirt forget a VM that has left this host. Throws if libvirt does not answer. */
-  async take(uuid: string): Promise<void> {
+  /**
+   * Makes libvirt forget a VM that has left this host. Throws if libvirt does not answer. With `left`, an edit that the VM
+   * has not taken along is kept in a file.
+   */
+  async take(uuid: string, left?: DomainSpec): Promise<void> {
     this.#refusals.delete(uuid);
     await this.#marks.clear(uuid);
-    const definition = await unlessRefused(this.#libvirt.xml(uuid, { isInactive: true }));
+    const definition = await unlessRefused(this.#libvirt.xml(uuid, { isInactive: true, withSecrets: true }));
     if (definition === undefined) return;
+    if (left !== undefined) await this.#keepLateEdit(uuid, left, definition);
     await this.#states.putAway(uuid, firmwareOf(parseXml(definition)));
     try {
       // libvirt refuses with "operationInvalid" if the VM runs without a definition.
@@ -246,5 +251,15 @@ export class Definitions {
         reason: messageOf(error),
       });
     }
+  }
+
+  async #keepLateEdit(uuid: string, spec: DomainSpec, definition: string): Promise<void> {
+    if (definition === (this.#stays.textOf(uuid, spec) ?? definition)) return;
+    // Ignore a full file system: the caller must still end the guest.
+    const path = await this.#marks.keepEdit(uuid, definition).catch(() => undefined);
+    this.#log?.warn("a VM was edited in libvirt after it had left this host; its new host lacks the edit", {
+      domain: spec.id,
+      path,
+    });
   }
 }

@@ -490,7 +490,7 @@ export class LibvirtHypervisor implements Hypervisor, Adoption, Compatibility, M
     }
     if (!(await elsewhere.hasLeft(uuid))) return this.#end(uuid);
     try {
-      await this.#definitions.take(uuid);
+      await this.#definitions.take(uuid, file.spec);
       await this.#end(uuid);
     } catch (error) {
       // The frozen guest may still be here, and `virsh resume` would make the VM run twice.

@@ -77,6 +77,25 @@ function sample(store: MemoryBlockStore): Uint8Array {
 
 const SIZE_BYTES = 2 * REGION_BYTES + 5 * BLOCK_SIZE_BYTES + 100;
 
+describe("a receiver whose zeroes may not last", () => {
+  class UnzeroedStore extends OpaqueStore {
+    keepsZeroes = async () => false;
+  }
+
+  it.each([
+    ["block", 1030, [1025]],
+    ["region", 3, [1]],
+    ["sparse-region", 3, [1]],
+  ] as const)("differs in each %s that has a zero block, and in no other", async (level, count, units) => {
+    const store = new UnzeroedStore({ sizeBytes: SIZE_BYTES });
+    store.write(0, new Uint8Array(SIZE_BYTES).fill(1));
+    store.write(1025 * BLOCK_SIZE_BYTES, new Uint8Array(BLOCK_SIZE_BYTES));
+    const sent = split(await digestsOf(store, { level, start: 0, count }));
+    const received = split(await digestsOf(store, { level, start: 0, count }, { isReceiver: true }));
+    expect([...sent.keys()].filter((unit) => sent[unit] !== received[unit])).toEqual(units);
+  });
+});
+
 describe.each([
   ["with extents", CountingStore],
   ["without extents", OpaqueStore],

@@ -18,6 +18,7 @@ import { NodeError } from "../../../errors/errors.ts";
 import { isAlive, type ProcessFile } from "../../../hypervisors/domain-folder.ts";
 import { type Hypervisor, hasEnded } from "../../../hypervisors/hypervisor.ts";
 import type { GuestBond } from "../../attachment/attachment.ts";
+import { isGone } from "./deleted-disks.ts";
 
 type Domain = { record: { name: string; config: string }; hypervisor: Pick<Hypervisor, "manager"> };
 
@@ -52,6 +53,7 @@ export class GuestFiles implements GuestBond {
   readonly #domain: FilesOfDomain;
   #guest: ProcessFile | undefined;
   #hasOtherFiles = false;
+  #goneAtEnd: HeldFile[] | undefined;
 
   constructor(domain: FilesOfDomain, { ways, guest }: Located) {
     this.#domain = domain;
@@ -74,6 +76,16 @@ export class GuestFiles implements GuestBond {
     );
   }
 
+  /** The files that were deleted while the guest ran, and that nothing has replaced. */
+  get gone(): HeldFile[] {
+    return (this.#goneAtEnd ?? this.held).filter(isGone);
+  }
+
+  /** Call this when the guest has ended. A file that is deleted afterwards stays deleted. */
+  ended(): void {
+    this.#goneAtEnd = this.gone;
+  }
+
   /** False if the guest has closed a displaced file. Its QEMU has then opened the path anew. */
   get keepsDisplaced(): boolean {
     return this.held.every((file) => !file.isDisplaced || this.#guestsLinkTo(file) !== undefined);
@@ -92,6 +104,7 @@ export class GuestFiles implements GuestBond {
 
   /** Call this when Sojourn has started a guest on these files. It takes the place of a crashed one. */
   started(): void {
+    this.#goneAtEnd = undefined;
     if (!this.isOutdated) return;
     this.#guest = undefined;
     this.#hasOtherFiles = false;
@@ -256,7 +269,7 @@ function fateOf(
     hypervisor.manager === undefined
       ? `${toType`sojourn migrate ${name} HOST`} or ${toType`sojourn backup ${name} --to FOLDER`} saves the guest's disk; ${toType`sojourn destroy ${name}`} gives it up`
       : `to keep the guest's disk, ${toType`virsh suspend ${hypervisor.manager.uuidOf(config)}`}, ${copy}, ${restartOf(name)}`;
-  if (isDeleted) return { uses: "a deleted file, which is lost when the guest ends", keep };
+  if (isDeleted) return { uses: "a deleted file, which can be lost when the guest ends", keep };
   const uses = "a file that a mount or unmount has hidden; a file that is visible there may be older";
   return { uses, keep, mayBeOlder: true };
 }

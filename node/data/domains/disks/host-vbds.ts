@@ -213,6 +213,7 @@ export class HostVbds {
 
   /** Call this when a guest is found to have ended by itself. */
   async noteEnd(record: DomainRecord, { holdsDisks }: DomainStatus): Promise<void> {
+    this.guestFiles(record.id)?.ended();
     // QEMU may still write to an image when it closes it, and so may a migration.
     if (holdsDisks || (await this.postCopyOf(record)) !== undefined) return;
     const { id } = record;

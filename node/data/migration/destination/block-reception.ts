@@ -78,7 +78,11 @@ export class BlockReception {
     this.#digestsOpen += 1;
     this.#run.machine.later(async () => {
       try {
-        const digests = await digestsOf(this.open().store(vbd), { level, start, count });
+        const digests = await digestsOf(
+          this.open().store(vbd),
+          { level, start, count },
+          { isReceiver: true },
+        );
         return { type: "digests", vbd, level, start, digests };
       } finally {
         this.#digestsOpen -= 1;

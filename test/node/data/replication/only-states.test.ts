@@ -1,10 +1,11 @@
 /** No step deletes a state of a VM's disks that exists nowhere else. */
 
-import { readFileSync, rmSync, utimesSync, writeFileSync } from "node:fs";
+import { chmodSync, existsSync, readFileSync, rmSync, statSync, utimesSync, writeFileSync } from "node:fs";
 import { describe, expect, test } from "vitest";
 import { laterStates, newerCopies } from "../../../../node/api/replication/later-states.ts";
 import { disown } from "../../../../node/control/recovery/repair.ts";
 import { noteEnd } from "../../../../node/data/domains/guests/guest-end.ts";
+import { noteStart } from "../../../../node/data/domains/guests/guest-start.ts";
 import { BLOCK_SIZE_BYTES } from "../../../../protocol/units.ts";
 import { type RunningHost, startHosts } from "../data-hosts.ts";
 
@@ -230,4 +231,39 @@ test("`stop` leaves a guest running whose disk's file is deleted", async () => {
   await expect(alpha.service.domains.halt(id)).rejects.toMatchObject({ code: "VBD_REPLACED" });
   const { folder } = await alpha.backUp(id);
   expect(readFileSync(`${folder}/root.raw`)[0]).toBe(7);
+});
+
+describe("a guest that ends by itself", () => {
+  async function written() {
+    const { alpha } = await startHosts();
+    const id = await alpha.create();
+    await alpha.write(id, { block: 0, byte: 7 });
+    const { domains } = alpha.parts;
+    const ends = async (): Promise<void> => {
+      await domains.hypervisor((await domains.mine(id)).hypervisor).shutdown(id);
+      await noteEnd(id, { ...alpha.parts, changed: () => undefined });
+    };
+    const closed = (): Promise<void> => noteStart(id, alpha.parts);
+    return { alpha, id, path: await alpha.pathOf(id), ends, closed };
+  }
+
+  test("gets its deleted disk back, with its last writes and its permissions", async () => {
+    const { alpha, id, path, ends, closed } = await written();
+    chmodSync(path, 0o640);
+    rmSync(path);
+    await alpha.write(id, { block: 1, byte: 8 });
+    await ends();
+    await closed();
+    await alpha.parts.domains.start(id);
+    const disk = await alpha.disk(id);
+    expect([disk[0], disk[BLOCK_SIZE_BYTES], statSync(path).mode & 0o777]).toEqual([7, 8, 0o640]);
+  });
+
+  test("leaves a file deleted that is deleted after its end", async () => {
+    const { path, ends, closed } = await written();
+    await ends();
+    rmSync(path);
+    await closed();
+    expect(existsSync(path)).toBe(false);
+  });
 });
