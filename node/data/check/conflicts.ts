@@ -70,7 +70,7 @@ export function withClosedDisks<T>(
     // libvirt may have given the VM other files since the check.
     const present = await domains.fit(await domains.mine(record.id));
     for (const vbd of await domains.vbds.vbdsOf(present)) await domains.vbds.gate.refuseUsed(vbd);
-    return write(present);
+    return domains.vbds.changeEnded(present, () => write(present));
   };
   // Refuse before the job ends a running VM's backups.
   return refuseRunning().then(() => domains.jobs.run(record, "change", work));

@@ -17,7 +17,7 @@ import { type Counts, World } from "./world.ts";
 
 export type Report = {
   seeds: number;
-  failures: { seed: number; kind: string; summary: string }[];
+  failures: { seed: number; kind: string; summary: string; lines: string[] }[];
   counts: Partial<Counts>;
 };
 
@@ -45,6 +45,8 @@ if (!Number.isSafeInteger(from) || !Number.isSafeInteger(count) || count < 1) {
 const report = values.worker || values.seed !== undefined ? await simulate() : await inWorkers();
 if (values.json || values.worker) console.log(JSON.stringify(report));
 else {
+  // A repetition of the seed may take another course.
+  if (values.seed === undefined) for (const line of report.failures[0]?.lines ?? []) console.log(line);
   for (const { seed, summary } of report.failures) console.log(`seed ${seed}: ${summary}`);
   const counts = Object.entries(report.counts).map(([what, number]) => `${number} ${what}`);
   console.log(`${report.seeds} seeds, ${report.failures.length} failures; ${counts.join(", ")}`);
@@ -63,8 +65,8 @@ async function simulate(): Promise<Report> {
     const world = new World(seed, join(folder, `${seed}`));
     await world.run().catch((error: Error) => {
       const kind = error instanceof Violation ? "violation" : "error";
-      report.failures.push({ seed, kind, summary: error.message });
       world.lines.push(`${error.stack}`);
+      report.failures.push({ seed, kind, summary: error.message, lines: world.lines });
     });
     add(report, { seeds: 1, failures: [], counts: world.counts });
     if (values.seed !== undefined) console.log(world.lines.join("\n"));
@@ -80,11 +82,8 @@ async function inWorkers(): Promise<Report> {
   const work = async (): Promise<void> => {
     for (const start of starts) {
       const range = ["--from", `${from + start}`, "--seeds", `${Math.min(size, count - start)}`];
-      const { stdout } = await promisify(execFile)(process.execPath, [
-        fileURLToPath(import.meta.url),
-        "--worker",
-        ...range,
-      ]);
+      const words = [fileURLToPath(import.meta.url), "--worker", ...range];
+      const { stdout } = await promisify(execFile)(process.execPath, words, { maxBuffer: 1 << 28 });
       add(report, JSON.parse(stdout) as Report);
       const failed = report.failures.map(({ seed }) => seed).join(" ") || "none";
       if (count > size * WORKERS) console.error(`${report.seeds} seeds; failed: ${failed}`);

@@ -165,7 +165,7 @@ async function changeMachine(
     // Do this for one VM at a time: two could want the same file.
     return domains.locks.newVbds.run(async () => {
       await refuseOtherDomains(metadata, made);
-      await enlargeVbds(metadata, changes.grown);
+      await domains.vbds.changeEnded(record, () => enlargeVbds(metadata, changes.grown));
       const next = { ...(await domains.fit(record)), name, memoryBytes, config };
       const taken = await domains.layers.takeOver(id, { overlays, vbds: made, note });
       return storeVbds(deps, next, { changes, made: taken });

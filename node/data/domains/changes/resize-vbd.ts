@@ -31,7 +31,8 @@ export async function resizeVbd(
   if (qcow2Names(record).includes(name)) {
     const guestBytes = guestBytesOf(vbd);
     refuseSize(record.name, { ...vbd, sizeBytes: guestBytes }, sizeBytes);
-    if (sizeBytes > guestBytes) await resizeQcow2(domains, record, { vbd, sizeBytes });
+    if (sizeBytes > guestBytes)
+      await domains.vbds.changeEnded(record, () => resizeQcow2(domains, record, { vbd, sizeBytes }));
     return { ...vbd, sizeBytes: guestBytesOf(vbd) };
   }
   // Accept a device that has grown beyond the requested size: LVM rounds sizes up.
@@ -39,7 +40,7 @@ export async function resizeVbd(
   if (hasGrown && sizeBytes > before.sizeBytes && sizeBytes < vbd.sizeBytes) return vbd;
   if (sizeBytes === vbd.sizeBytes) return vbd;
   refuseSize(record.name, vbd, sizeBytes);
-  await enlargeVbds(metadata, [{ vbd, sizeBytes }]);
+  await domains.vbds.changeEnded(record, () => enlargeVbds(metadata, [{ vbd, sizeBytes }]));
   return vbdNamed(await domains.vbds.vbdsOf(await domains.fit(record)), { domain: known.name, name });
 }
 

@@ -31,6 +31,10 @@ export class CrashNotes {
     return false;
   }
 
+  has(domain: string): boolean {
+    return this.#marks.has(domain);
+  }
+
   forget(domain: string): void {
     this.#marks.delete(domain);
   }

@@ -212,7 +212,7 @@ export class HostVbds {
   }
 
   /** Call this when a guest is found to have ended by itself. */
-  async noteEnd(record: DomainRecord, { holdsDisks }: DomainStatus): Promise<void> {
+  async noteEnd(record: DomainRecord, { holdsDisks }: Pick<DomainStatus, "holdsDisks">): Promise<void> {
     this.guestFiles(record.id)?.ended();
     // QEMU may still write to an image when it closes it, and so may a migration.
     if (holdsDisks || (await this.postCopyOf(record)) !== undefined) return;
@@ -227,6 +227,18 @@ export class HostVbds {
   /** Reports another program's write since `noteEnd`. Call this before this host or the next guest writes to the disks. */
   async examineEnded(record: DomainRecord): Promise<void> {
     if (await this.#crashes.take(record.id, await this.vbdsOf(record))) await this.onForeignWrite(record);
+  }
+
+  /** Runs `change`, in which this host writes to closed disks. That must not count as another program's write. */
+  async changeEnded<T>(record: DomainRecord, change: () => Promise<T>): Promise<T> {
+    const { id } = record;
+    if (!this.#crashes.has(id)) return change();
+    await this.examineEnded(record);
+    try {
+      return await change();
+    } finally {
+      await this.noteEnd(record, {});
+    }
   }
 
   /**

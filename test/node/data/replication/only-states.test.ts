@@ -4,6 +4,7 @@ import { chmodSync, existsSync, readFileSync, rmSync, statSync, utimesSync, writ
 import { describe, expect, test } from "vitest";
 import { laterStates, newerCopies } from "../../../../node/api/replication/later-states.ts";
 import { disown } from "../../../../node/control/recovery/repair.ts";
+import { resizeVbd } from "../../../../node/data/domains/changes/resize-vbd.ts";
 import { noteEnd } from "../../../../node/data/domains/guests/guest-end.ts";
 import { noteStart } from "../../../../node/data/domains/guests/guest-start.ts";
 import { BLOCK_SIZE_BYTES } from "../../../../protocol/units.ts";
@@ -164,13 +165,17 @@ describe("after an older image was copied over a stopped VM's disk,", () => {
   });
 
   test.each([
-    ["guest", true],
-    ["guest", false],
-    ["host", true],
-    ["host", false],
+    ["guest", "overwritten"],
+    ["guest", "left alone"],
+    ["guest", "resized"],
+    ["host", "overwritten"],
+    ["host", "left alone"],
+    ["host", "resized"],
+    ["host", "resized and overwritten"],
+    ["host", "overwritten and resized"],
   ])(
-    "after a crash of the %s, the point stays only if the disk was overwritten: %s",
-    async (what, isPutBack) => {
+    "after a crash of the %s, the point stays only if the disk was overwritten: it was %s",
+    async (what, steps) => {
       const { alpha, beta, id } = await replicated(1);
       // A last point would open and close the disks, after which their identities show the write.
       await alpha.service.replication.unprotect(id, "beta");
@@ -178,12 +183,17 @@ describe("after an older image was copied over a stopped VM's disk,", () => {
       if (what === "host") await alpha.kill();
       alpha.hypervisor.guests.clear();
       await (what === "host" ? alpha.start() : noteEnd(id, alpha.parts));
-      if (isPutBack) await putBack(alpha, id);
+      for (const step of steps.split(" and ")) {
+        if (step === "overwritten") await putBack(alpha, id);
+        const sizeBytes = 2 * (await alpha.disk(id)).length;
+        if (step === "resized")
+          await resizeVbd(alpha.parts, await alpha.parts.domains.mine(id), { vbd: "root", sizeBytes });
+      }
       await alpha.service.domains.start(id);
       await alpha.write(id, { block: 0, byte: 7 });
       await alpha.protect(id, beta);
       await alpha.point(id);
-      expect(Object.values(await statesOn(beta, id))).toEqual(isPutBack ? [7, 1] : [7]);
+      expect(Object.values(await statesOn(beta, id))).toEqual(steps.includes("overwritten") ? [7, 1] : [7]);
     },
   );
 
