@@ -33,6 +33,8 @@ const NIGHTS = { restic: 2, smaller: 3 };
 const NIGHTS_MIN = NIGHTS.restic + NIGHTS.smaller + 3;
 const CHANGED_SHARE = 0.01;
 const SMALLER = 10;
+/** Random data does not compress. From 0.16.4 on, restic also reads back what it stores, unless it is told not to. */
+const RESTIC_TUNING = ["--compression=off", "--pack-size=64", "--no-extra-verify"];
 
 export async function runBackups(args: readonly string[]): Promise<boolean> {
   const options = new Command("npm run bench -- backups")
@@ -42,9 +44,11 @@ export async function runBackups(args: readonly string[]): Promise<boolean> {
     .parse(args, { from: "user" })
     .opts<Options>();
   const restic = (await timed(["restic", "version"])).stdout.trim();
+  const { stdout: help } = await timed(["restic", "backup", "--help"]);
+  const tuning = RESTIC_TUNING.filter((option) => help.includes(option.split("=")[0]!));
   await buildPackage();
   const cluster = await Cluster.start({ names: ["alpha", "beta"], build: "built" });
-  const rows = await new Nights(cluster, options).measure().finally(() => cluster.stop());
+  const rows = await new Nights(cluster, options).measure(tuning).finally(() => cluster.stop());
   const figures = Object.entries<(row: Row) => string>({
     MEASURED: ({ measured, text }) => text(measured),
     "DIVIDED BY": ({ base, text }) => text(base),
@@ -57,7 +61,7 @@ export async function runBackups(args: readonly string[]): Promise<boolean> {
   process.stdout.write(
     formatSettings({
       sojourn: `backup --to --keep ${options.nights}; beside restic, it also checks a day's slice of its folder`,
-      restic: `backup of the VM's image, with the defaults of ${restic}`,
+      restic: `backup of the VM's image, with ${tuning.join(" ")}; ${restic}`,
       both: `${formatSize(options.size)} of random data; times are whole commands, with no image in the page cache`,
     }),
   );
@@ -78,11 +82,11 @@ class Nights {
     this.#changedBlocks = Math.ceil((CHANGED_SHARE * options.size) / BLOCK_SIZE_BYTES);
   }
 
-  async measure(): Promise<Row[]> {
+  async measure(resticOptions: readonly string[]): Promise<Row[]> {
     const [alpha, beta] = [this.#cluster.host("alpha"), this.#cluster.host("beta")];
     const vm = await ChangingVm.create(alpha, "web", inPieces(this.#options.size));
     const oldest = { point: (await this.#pass(vm)).point, isIn: vm.remember() };
-    const time = await this.#besideRestic(vm);
+    const time = await this.#besideRestic(vm, resticOptions);
     const growth = await this.#besideSmaller(vm);
     while (this.#nights.length < this.#options.nights - 2) await this.#pass(vm);
     const mostBytes = Math.max(...this.#nights.slice(1).map(({ readBytes }) => readBytes));
@@ -108,7 +112,7 @@ class Nights {
     ];
   }
 
-  async #besideRestic(vm: ChangingVm): Promise<Row> {
+  async #besideRestic(vm: ChangingVm, options: readonly string[]): Promise<Row> {
     const [folder, image] = [join(this.#cluster.folder, "restic"), await imageOf(vm.host, vm.name)];
     const env = {
       RESTIC_REPOSITORY: join(folder, "repository"),
@@ -117,7 +121,10 @@ class Nights {
     };
     const backUp = async (): Promise<number> => {
       await uncache([image]);
-      const { seconds, stdout } = await timed(["restic", "backup", "--json", "--quiet", image], env);
+      const { seconds, stdout } = await timed(
+        ["restic", "backup", "--json", "--quiet", ...options, image],
+        env,
+      );
       if (!stdout.includes('"files_unmodified":0'))
         throw new Error(`restic has skipped the image: ${stdout}`);
       process.stderr.write(`restic: ${inSeconds(seconds)}\n`);
