@@ -214,22 +214,24 @@ test("giving a lost VM up ends the paused guest that waits for its handover", as
 
 test("a VM can be changed and removed if its lost source has not confirmed the end of a migration", async () => {
   await loseSourceAt("source-completed");
-  await revoke(beta, alpha.name);
   await sojournJson(beta, "destroy", web);
+  await sojournJson(beta, "set", web, "--disk", "more=1MiB");
+  expect((await beta.call("show", { domain: web })).vbds.map(({ name }) => name)).toEqual(["root", "more"]);
+  await revoke(beta, alpha.name);
   await sojournJson(beta, ...givingUp());
 }, 240_000);
 
 // This test is the last one, because it revokes beta.
-test("a VM can be changed if the lost destination of a cancelled migration is revoked", async () => {
+test("after a cancelled migration to a lost host, a VM can be changed at once, and released only after `revoke`", async () => {
   const { ended } = await standAt("source-precopy");
   await lose(beta);
   await alpha.call("arm-fault", { point: "source-precopy", action: "release" });
   await sojournJson(alpha, "cancel", web);
   await ended;
-  const rename = ["set", web, "--name", "shop"];
-  expect((await refusal(alpha, rename, "MIGRATION_BUSY")).remedy).toContain("`sojourn revoke beta`");
+  await sojournJson(alpha, "set", web, "--name", "shop");
+  const { remedy } = await refusal(alpha, ["release", "shop"], "MIGRATION_BUSY");
+  expect(remedy).toContain("`sojourn revoke beta`");
   await revoke(alpha, "beta");
-  await sojournJson(alpha, ...rename);
   await alpha.call("migrate", { domain: "shop", to: "gamma" });
   await expectUnharmed(gamma, "shop");
 }, 240_000);

@@ -1,3 +1,4 @@
+import { migrationsWhere } from "../../../storage/metadata/journal-queries.ts";
 import type { Metadata } from "../../../storage/metadata/metadata.ts";
 import type { DomainRecord, VbdRecord } from "../../../storage/metadata/records.ts";
 import { untilAborted } from "../../../storage/queues.ts";
@@ -168,9 +169,7 @@ export class DomainService implements DomainSide {
   }
 
   change(request: SetParams): Promise<ChangedDomain> {
-    return this.#change(request.domain, async ({ id }) =>
-      changeDomain(this.#deps, await this.#settled(id), request),
-    );
+    return this.#change(request.domain, (record) => changeDomain(this.#deps, record, request));
   }
 
   async cpuOffer(kind: string): Promise<string | undefined> {
@@ -179,8 +178,7 @@ export class DomainService implements DomainSide {
   }
 
   setCommonCpu(id: string, offers: readonly CpuOffer[]): Promise<readonly string[]> {
-    return this.#change(id, async () => {
-      const record = await this.#settled(id);
+    return this.#change(id, async (record) => {
       const { compatibility } = this.#deps.domains.hypervisor(record.hypervisor);
       const { settings, notes } = await compatibility!.commonCpu!.choose(record.config, offers);
       if (settings !== undefined) await changeDomain(this.#deps, record, { domain: id, config: settings });
@@ -234,11 +232,17 @@ export class DomainService implements DomainSide {
     throw new NodeError("DOMAIN_STATE", { domain: record.name, state, wanted: "running" });
   }
 
-  /** Runs `work` as a `change`, with the record that the VM has when the job's turn has come. */
+  /**
+   * Runs `work` as a `change`, with the record that the VM has when the job's turn has come. A migration that has ended is
+   * no obstacle, even if its other host has not confirmed that: such a host may be down for long.
+   */
   async #change<T>(query: string, work: (record: DomainRecord) => Promise<T>): Promise<T> {
-    const { domains } = this.#deps;
-    return domains.jobs.run(await domains.mine(query), "change", async ({ id }) =>
-      work(await domains.mine(id)),
-    );
+    const { domains, metadata } = this.#deps;
+    return domains.jobs.run(await domains.mine(query), "change", async ({ id, name = id }) => {
+      // After a restart, the journal may have a migration that has not gone on yet.
+      const [open] = await migrationsWhere(metadata, "mayChangeOwner", id);
+      if (open === undefined) return work(await domains.mine(id));
+      throw new NodeError("MIGRATION_BUSY", { domain: name, migration: open.record.migration });
+    });
   }
 }
