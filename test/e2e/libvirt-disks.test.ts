@@ -227,6 +227,17 @@ describe.skipIf(LACK !== undefined)(
       expect(await move()).toBeLessThan(DISK_BYTES / 4);
     });
 
+    it("destroys a VM that has just lost a disk", async () => {
+      await create("lessened");
+      await virsh(`attach-disk ${vm} ${await makeDisk("sdb")} sdb --persistent`);
+      await expectBackup(alpha);
+      await virsh(`detach-disk ${vm} sdb --persistent`);
+      delete contents.sdb;
+      await alpha.call("destroy", { domain: vm });
+      await alpha.call("start", { domain: vm });
+      await expectBackup(alpha);
+    });
+
     it("keeps each disk in its file when disks are renamed away from home", async () => {
       await create("names");
       await virsh(`attach-disk ${vm} ${await makeDisk("sdb", "qcow2")} sdb --subdriver qcow2 --persistent`);

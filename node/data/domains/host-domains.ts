@@ -537,7 +537,8 @@ export class HostDomains {
     const isKnown = await Promise.race([begun.catch(() => false), after(LAST_WINDOW_TIMEOUT_MS)]);
     await this.#drained.remove(id);
     await this.hypervisor(record.hypervisor).destroy(id);
-    await this.#closeEnded(record, { isKnown: isKnown === true });
+    // Read the record again: libvirt may have given the VM other disks.
+    await this.#closeEnded(await this.mine(id), { isKnown: isKnown === true });
     return this.#setState(record, "stopped");
   }
 
