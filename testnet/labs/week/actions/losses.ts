@@ -60,6 +60,8 @@ const rebuild: Action = {
     for (const each of HOSTS) model.installed(each);
     model.formerIds.clear();
     model.wasFolderRestored = false;
+    // The new machine with the owner's name does not have the VM.
+    model.isInDoubt = true;
     await untilMembersAgree(operator);
     const folder = newestBackup(model)!;
     const { name } = readBackup(site.path(folder));
