@@ -15,6 +15,7 @@ import {
 import { isOffState } from "../../../../protocol/travelling-state.ts";
 import type { FdBlockStore } from "../../../../storage/blocks/fd-block-store.ts";
 import type { DomainRecord } from "../../../../storage/metadata/records.ts";
+import { untilAborted } from "../../../../storage/queues.ts";
 import type { BandwidthRule, HopReport, MigrationSummary, Progress } from "../../../contract/api.ts";
 import { isOff } from "../../../hypervisors/hypervisor.ts";
 import type { Attachment } from "../../attachment/attachment.ts";
@@ -43,6 +44,9 @@ import type { ReplicationAccess } from "./travelling-replication.ts";
 const PROGRESS_EVERY_MS = 250;
 /** The destination would not know that it has to thaw them. */
 export const NOT_THAWED = "its guest agent has not confirmed the thaw of its file systems after --quiesce";
+
+/** A failure is reported after this time, even if the destination has not confirmed it. */
+const TIDYING_MS = 3_000;
 
 export class OutgoingMigration {
   /** Set this before `start` if the destination may delete its older recovery points. */
@@ -86,6 +90,8 @@ export class OutgoingMigration {
   readonly #limiter: RateLimiter;
   #hasLeft: boolean;
   #isInHistory = false;
+  #isAborted = false;
+  #mayHaveGuestThere = false;
   readonly #locks: SharedLocks;
   readonly #hold: LockHold;
   readonly #foretold: ForetoldMove;
@@ -520,6 +526,7 @@ export class OutgoingMigration {
     this.#foretold.observe(state);
     this.#patience.see(isUnheard(state));
     this.#hold.observe(state);
+    this.#mayHaveGuestThere ||= state.phase === "memory-copy" && !this.isOff;
     if (state.phase === "post-copy") {
       this.#arrive.resolve({ kind: "unfinished", reason: "blocks are still on their way" });
     }
@@ -538,10 +545,17 @@ export class OutgoingMigration {
 
   async #aborted(reason: string): Promise<void> {
     void this.#deps.replication.migrationFailed(this.#domain.id, this.context.destination);
+    // This is called again when the destination has confirmed the abort.
+    if (this.#isAborted) return;
+    this.#isAborted = true;
     const outcome = await this.#outcomeOfAbort(reason);
     void this.#deps.hooks.run("failed", { ...this.#facts(), reason });
     // Store this first: the caller may ask for a plan next.
     await this.#foretold.failed(this.#driver?.memory.tooBusy?.cpuShareMin);
+    // Let the destination remove its half-received guest, so that its hypervisor no longer lists the VM.
+    const { state } = this;
+    if (this.#mayHaveGuestThere && state.phase === "aborting" && state.link === "up")
+      await untilAborted(this.ended, AbortSignal.timeout(TIDYING_MS)).catch(() => undefined);
     this.#settle.resolve(outcome);
   }
 

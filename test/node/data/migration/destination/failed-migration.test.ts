@@ -13,7 +13,8 @@ import {
   writeFileSync,
 } from "node:fs";
 import { join } from "node:path";
-import { expect, onTestFinished, test } from "vitest";
+import { setTimeout } from "node:timers/promises";
+import { expect, onTestFinished, test, vi } from "vitest";
 import type { FaultPoint } from "../../../../../node/errors/fault-points.ts";
 import { quietly } from "../../../../../protocol/errors.ts";
 import { BLOCK_SIZE_BYTES } from "../../../../../protocol/units.ts";
@@ -578,4 +579,17 @@ test("a migration goes on if only its connection for the memory is lost, with no
   isReady.resolve();
   await moved;
   expect(await firstBytes(beta, id)).toEqual(LATER);
+});
+
+test("a failure is reported when the destination has removed its guest, and runs the hook once", async () => {
+  const { alpha, beta, id } = await replicated();
+  const hooks = vi.spyOn(alpha.parts.hooks, "run");
+  const { hypervisor } = beta;
+  const destroy = hypervisor.destroy.bind(hypervisor);
+  // libvirt takes about this long.
+  hypervisor.destroy = (domain) => setTimeout(200).then(() => destroy(domain));
+  alpha.parts.faults.arm("source-frozen:throw");
+  expect(await alpha.migrate(id, beta).catch(() => hypervisor.guests.has(id))).toBe(false);
+  await alpha.migrate(id, beta);
+  expect(hooks.mock.calls.filter(([hook]) => hook === "failed")).toHaveLength(1);
 });
