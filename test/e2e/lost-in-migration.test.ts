@@ -222,12 +222,14 @@ test("a VM can be changed and removed if its lost source has not confirmed the e
 }, 240_000);
 
 // This test is the last one, because it revokes beta.
-test("after a cancelled migration to a lost host, a VM can be changed at once, and released only after `revoke`", async () => {
+test("after a cancelled migration to a lost host, a VM can be restored and changed, but released only after `revoke`", async () => {
   const { ended } = await standAt("source-precopy");
   await lose(beta);
   await alpha.call("arm-fault", { point: "source-precopy", action: "release" });
   await sojournJson(alpha, "cancel", web);
   await ended;
+  await sojournJson(alpha, ...(await backUp()));
+  await sojournJson(alpha, "start", web);
   await sojournJson(alpha, "set", web, "--name", "shop");
   const { remedy } = await refusal(alpha, ["release", "shop"], "MIGRATION_BUSY");
   expect(remedy).toContain("`sojourn revoke beta`");

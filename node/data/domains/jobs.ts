@@ -139,6 +139,16 @@ export class Jobs {
   }
 
   /**
+   * Throws MIGRATION_BUSY if the journal has a migration of the VM that has not ended, as just after a restart. An ended one
+   * is no obstacle, even if its other host has not confirmed the end: that host may be down for long.
+   */
+  async refuseUndecided({ id, name = id }: Subject): Promise<void> {
+    const [open] = await migrationsWhere(this.#deps.metadata, "mayChangeOwner", id);
+    if (open !== undefined)
+      throw new NodeError("MIGRATION_BUSY", { domain: name, migration: open.record.migration });
+  }
+
+  /**
    * Throws MIGRATION_BUSY if this host still has to tell another one how a migration of the VM has ended. Waits up to
    * `patienceMs` for that, because `migrate` returns before those last messages.
    */

@@ -177,7 +177,7 @@ export class Restores implements RestoreSide {
         try {
           if (plan.before === undefined) await commitNew(this.#deps, step);
           else {
-            await domains.jobs.refuseUnsettled(plan.record);
+            await domains.jobs.refuseUndecided(plan.record);
             unkept = await commitOver(this.#deps, step);
           }
         } catch (error) {

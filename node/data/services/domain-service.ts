@@ -1,4 +1,3 @@
-import { migrationsWhere } from "../../../storage/metadata/journal-queries.ts";
 import type { Metadata } from "../../../storage/metadata/metadata.ts";
 import type { DomainRecord, VbdRecord } from "../../../storage/metadata/records.ts";
 import { untilAborted } from "../../../storage/queues.ts";
@@ -232,17 +231,13 @@ export class DomainService implements DomainSide {
     throw new NodeError("DOMAIN_STATE", { domain: record.name, state, wanted: "running" });
   }
 
-  /**
-   * Runs `work` as a `change`, with the record that the VM has when the job's turn has come. A migration that has ended is
-   * no obstacle, even if its other host has not confirmed that: such a host may be down for long.
-   */
+  /** Runs `work` as a `change`, with the record that the VM has when the job's turn has come. */
   async #change<T>(query: string, work: (record: DomainRecord) => Promise<T>): Promise<T> {
-    const { domains, metadata } = this.#deps;
-    return domains.jobs.run(await domains.mine(query), "change", async ({ id, name = id }) => {
-      // After a restart, the journal may have a migration that has not gone on yet.
-      const [open] = await migrationsWhere(metadata, "mayChangeOwner", id);
-      if (open === undefined) return work(await domains.mine(id));
-      throw new NodeError("MIGRATION_BUSY", { domain: name, migration: open.record.migration });
+    const { domains } = this.#deps;
+    return domains.jobs.run(await domains.mine(query), "change", async ({ id }) => {
+      const record = await domains.mine(id);
+      await domains.jobs.refuseUndecided(record);
+      return work(record);
     });
   }
 }
