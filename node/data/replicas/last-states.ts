@@ -24,7 +24,8 @@ const isLast = ({ ownEndUntilMs }: State): boolean => ownEndUntilMs !== undefine
 
 /** Sets aside the states that the replica would keep beside the next point. Throws PEER_REFUSED. */
 export async function setAsideBeforePoint(deps: Deps, domain: DomainDescription): Promise<void> {
-  const { keep = 1 } = (await deps.kept.held(domain.id)) ?? {};
+  const held = await deps.kept.held(domain.id);
+  const keep = held === undefined ? 1 : await deps.aside.keepOf(held);
   // Keep the points that were set aside last, too. A libvirt snapshot and its commit each change the disks, and the
   // user needs the points from before both.
   await orRefusePoint(deps, domain, deps.aside.add(domain.id, { sparesNewest: true, withNewest: keep > 1 }));

@@ -344,13 +344,13 @@ export class SetAsidePoints {
       lost,
       live,
       skipped: needed.slice(0, first),
-      held: { domain: id, keep: await this.#keepOf(live), newest, older: needed.slice(first) },
+      held: { domain: id, keep: await this.keepOf(live), newest, older: needed.slice(first) },
       bytes: bytesIn([...files.map(({ path }) => path), ...logs]),
     };
   }
 
   /** The replica's record gets a larger `keep` only with the next point, so the schedule counts too. */
-  async #keepOf({ domain, keep }: KeptPointsRecord): Promise<number> {
+  async keepOf({ domain, keep }: KeptPointsRecord): Promise<number> {
     const { metadata, self } = this.#deps;
     const schedule = (await metadata.terms.get(domain))?.schedules.find(({ host }) => host === self);
     return Math.max(keep, schedule?.keep ?? 1);

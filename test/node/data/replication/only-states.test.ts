@@ -86,6 +86,19 @@ test("a renamed disk sets the points aside", async () => {
   expect(readFileSync(await beta.pathOf(id, "system"))[0]).toBe(2);
 });
 
+test("a renamed disk sets the only point aside if `keep` was raised since", async () => {
+  const { alpha, beta, id } = await replicated(1);
+  await alpha.service.replication.protect(id, { host: "beta", name: "beta", keep: 3 });
+  await expect.poll(async () => (await beta.parts.metadata.terms.get(id))?.schedules[0]?.keep).toBe(3);
+  await alpha.service.replication.unprotect(id, "beta");
+  await alpha.write(id, { block: 0, byte: 2 });
+  await alpha.service.domains.halt(id);
+  await alpha.service.domains.change({ domain: id, renamedVbds: [{ from: "root", to: "system" }] });
+  await alpha.protect(id, beta, { keep: 3 });
+  await alpha.point(id);
+  expect(Object.values(await statesOn(beta, id))).toEqual([2, 1]);
+});
+
 test("a larger `keep` holds for set-aside points before the next point has arrived", async () => {
   const { alpha, beta, id } = await replicated(2);
   await alpha.service.domains.halt(id);
