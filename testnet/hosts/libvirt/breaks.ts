@@ -202,7 +202,7 @@ async function startUndefined(stage: LibvirtStage): Promise<string> {
   const said = await stage.sojourn(at, "start", name).catch(messageOf);
   const file = /virsh define ([^`\s]+)/.exec(said)?.[1];
   if (file === undefined) throw new Error(`\`start\` has not refused a VM that virsh has undefined: ${said}`);
-  await stage.virsh(at, "define", file);
+  await stage.libvirt.virsh(at.name, "define", file);
   await stage.sojourn(at, "start", name);
   await stage.settled();
   await stage.verify({ hasBooted: true });
