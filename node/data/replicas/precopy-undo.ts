@@ -14,7 +14,7 @@ import type { BlockStore } from "../../../storage/blocks/block-store.ts";
 import type { SpaceMeter } from "../../../storage/files/free-space.ts";
 import { isPresent } from "../../../storage/files/missing.ts";
 import { occupiedBytes } from "../../../storage/files/path-size.ts";
-import { ownCopy } from "../../../storage/metadata/own-copy.ts";
+import { isBootable, type OwnCopy, ownCopy } from "../../../storage/metadata/own-copy.ts";
 import { presentPoint } from "../../../storage/metadata/point-repository.ts";
 import type { DomainRecord, PointRecord, VbdRecord } from "../../../storage/metadata/records.ts";
 import { NodeError } from "../../errors/errors.ts";
@@ -22,7 +22,14 @@ import type { ReceptionRoom } from "../transfer/reception-room.ts";
 import type { CopyEdit } from "./copy-edit.ts";
 import { haveSameVbds } from "./copy-files.ts";
 import { CUT_SHORT, overwrittenLabel } from "./copy-labels.ts";
-import { type CopyStateDeps, exactState, hasAllFiles, stateFrom, type WholeState } from "./copy-state.ts";
+import {
+  type CopyStateDeps,
+  exactState,
+  hasAllFiles,
+  isUntouched,
+  stateFrom,
+  type WholeState,
+} from "./copy-state.ts";
 import { foreignWriteOf } from "./foreign-writes.ts";
 import type { KeptPoints } from "./kept-points.ts";
 import { type Fallback, noteFallback, withoutWayBack } from "./postcopy-undo.ts";
@@ -70,6 +77,25 @@ export async function isWorthContinuing(deps: PrecopyUndoDeps, domain: string): 
   return arrivedBytes > dataBytes * RESENT_SHARE_MAX || (await exactState(deps, domain)) === undefined;
 }
 
+/**
+ * Describes the copy that the VM has left here, if that is its replica, and has got no point yet. Any other old copy gets no
+ * undo logs, so that a way back only writes the changes.
+ */
+async function leftReplica(
+  { metadata, self }: PrecopyUndoDeps,
+  { known, label }: OwnCopy,
+): Promise<{ source: string; whole: WholeState } | undefined> {
+  if (known === undefined || known.owner === self || !isBootable(label)) return undefined;
+  const terms = await metadata.terms.get(known.id);
+  // Until the new owner tells its schedules, this host has its own former ones. It stands in for the new owner.
+  const [schedules, meant] =
+    terms === undefined || terms.owner === self
+      ? [await metadata.replications.list(known.id), known.owner]
+      : [terms.schedules, self];
+  const isReplica = schedules.some(({ host, everyMs }) => host === meant && everyMs !== undefined);
+  return isReplica ? { source: known.owner, whole: { generation: label.generation } } : undefined;
+}
+
 export class PrecopyUndo {
   /** Called when the point is given up. */
   onLost: (lost: PointsLost) => void = () => {};
@@ -99,12 +125,16 @@ export class PrecopyUndo {
     const { kept, domains } = deps;
     const { id } = domain;
     const copy = await ownCopy(deps, id);
-    const { known, point: record } = copy;
+    const { known } = copy;
+    const left = copy.point === undefined ? await leftReplica(deps, copy) : undefined;
+    const record = copy.point ?? left;
     if (known === undefined || record?.whole === undefined || !hasAllFiles(copy)) return undefined;
     if ((await kept.held(id))?.newest.isChanged || (await foreignWriteOf(deps, id))?.isWritten)
       return undefined;
-    const undo = record.arriving?.undo;
-    const exact = undo === undefined && haveSameVbds(known, domain) ? await exactState(deps, id) : undefined;
+    const undo = copy.point?.arriving?.undo;
+    const exactNow = async (): Promise<WholeState | undefined> =>
+      left !== undefined && (await isUntouched(copy)) ? left.whole : exactState(deps, id);
+    const exact = undo === undefined && haveSameVbds(known, domain) ? await exactNow() : undefined;
     // The VM's host does not count the migration's blocks as sent to the replica, so the replica gets a new state.
     const state = exact === undefined ? randomUUID() : stateFrom(randomUUID(), exact);
     const point = { domain: id, source: record.source, state, whole: record.whole };

@@ -28,6 +28,7 @@ export class ListedStates {
   readonly #keeps = new Map<string, { now: number; least: number }>();
   /** The hosts to which the VM has come since the last step. */
   readonly #arrivals = new Set<string>();
+  readonly #failedArrivals = new Set<string>();
   /** The hosts whose schedule has gone to another host when the VM moved. A new one for them has the default terms. */
   readonly #relieved = new Set<string>();
   /** By host: the disks with which it has taken the VM over since the last step. */
@@ -46,6 +47,11 @@ export class ListedStates {
     if (on === undefined) return;
     const isNew = verbOf(step) === "sojourn protect" && this.#relieved.delete(on);
     if (keep !== undefined || isNew) this.#want(on, Number(keep ?? 1));
+  }
+
+  /** Notes a command that has failed. A migration has written to the old copy on its destination, unless that is a replica. */
+  failed(step: Step): void {
+    if (verbOf(step) === "sojourn migrate") this.#failedArrivals.add(step.words[3]!);
   }
 
   /** Notes that the operator or an accident has taken this host's states. */
@@ -77,7 +83,8 @@ export class ListedStates {
         (state) =>
           !this.#isAmong(state, left) &&
           !this.#hasAged(state, { host, now, schedules }) &&
-          !(state === before[0] && this.#isContinued(state, host)),
+          !(state === before[0] && this.#isContinued(state, host)) &&
+          !this.#isOverwrittenCopy(state, { host, schedules }),
       );
       if (lost === undefined) continue;
       const lists = `it listed ${namesOf(before)}, and lists ${namesOf(now)} now`;
@@ -94,6 +101,7 @@ export class ListedStates {
     for (const { hostName } of schedules) this.#relieved.delete(hostName);
     for (const [host, keep] of this.#keeps) if (lists.has(host)) keep.least = keep.now;
     this.#arrivals.clear();
+    this.#failedArrivals.clear();
     this.#adoptions.clear();
   }
 
@@ -121,6 +129,16 @@ export class ListedStates {
     const standIns = this.#arrivals.size > 0 && [...this.#arrivals].at(-1) !== host ? schedules : [];
     const keep = Math.min(this.#keeps.get(host)?.least ?? 1, ...standIns.map(({ keep = 1 }) => keep));
     return newer.length + Number(this.#arrivals.has(host) && !isSetAside) >= keep;
+  }
+
+  #isOverwrittenCopy(
+    state: Listed,
+    { host, schedules }: { host: string; schedules: readonly Schedule[] },
+  ): boolean {
+    const isOldCopy = state.name.endsWith(".end") && kindOf(state) === undefined && !state.setAsideUntil;
+    return (
+      isOldCopy && this.#failedArrivals.has(host) && schedules.every(({ hostName }) => hostName !== host)
+    );
   }
 
   /**

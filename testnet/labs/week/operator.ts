@@ -71,6 +71,7 @@ export class Operator {
     this.commands.push({ ...step, hasFailed: code !== 0 });
     if (code === 0 && [this.model.vm.name, this.domain].includes(step.words[2]!))
       this.model.listed.typed(step);
+    if (code !== 0) this.model.listed.failed(step);
     this.read(step.host, text, code === 0 ? undefined : step.words);
     if (/\(INTERNAL\)/.test(text) || code < 0) this.expect(false, "broken", `${lineOf(step)}: ${text}`);
     const meetsCopy = this.model.meetsLargerCopy(text) || this.model.meetsUnprovedCopy(text);

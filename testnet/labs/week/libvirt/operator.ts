@@ -46,6 +46,7 @@ export class Operator {
     this.expect(code >= 0 && !text.includes("(INTERNAL)"), "broken", failure);
     this.expect(code === 0 || !mustWork, "refused", failure);
     if (code === 0) this.model.listed.typed(step);
+    else this.model.listed.failed(step);
     return output;
   }
 

@@ -593,3 +593,36 @@ test("a failure is reported when the destination has removed its guest, and runs
   await alpha.migrate(id, beta);
   expect(hooks.mock.calls.filter(([hook]) => hook === "failed")).toHaveLength(1);
 });
+
+/** The VM has moved to its replica's host, and has written there. Its former host, `beta` here, has got no point yet. */
+async function swapped(): Promise<Stage> {
+  const { alpha, beta, id } = await replicated();
+  await alpha.protect(id, beta, { everyMs: 3_600_000 });
+  await alpha.migrate(id, beta);
+  await beta.write(id, { block: 0, byte: 9 });
+  return { alpha: beta, beta: alpha, id };
+}
+
+test("a failed way back keeps the copy that stands in as the replica, and the next one builds on it", async () => {
+  const stage = await swapped();
+  const { alpha, beta, id } = stage;
+  await failMigration(stage);
+  expect(await pointsOn(beta, id)).toEqual(["1.end"]);
+  expect((await alpha.migrate(id, beta)).rung).toBe("bitmaps");
+  expect(await firstBytes(beta, id)).toEqual([9, ...LATER.slice(1)]);
+  expect(undoLogsOn(beta, id)).toEqual([]);
+});
+
+test("that copy can be adopted after a failed way back", async () => {
+  const stage = await swapped();
+  await failMigration(stage);
+  await stage.alpha.stop();
+  await stage.beta.adopt(stage.id);
+  expect(await firstBytes(stage.beta, stage.id)).toEqual(LATER);
+});
+
+test("that copy can be adopted if the source of the way back is lost in post-copy", async () => {
+  const { beta, id } = await lostInPostCopy(await swapped());
+  await beta.adopt(id, { isSourceLost: true });
+  expect(await firstBytes(beta, id)).toEqual(LATER);
+});
