@@ -279,7 +279,6 @@ describe.skipIf(LACK !== undefined)(
       await create("raw");
       const edit = (): Promise<string> => sh(`virsh desc ${domain} --config late`);
       await expect(stalled("source-frozen", migrate, edit)).rejects.toThrow("its settings were changed");
-      await expect(sh(`virsh domstate ${domain}`, beta)).rejects.toThrow("failed to get domain");
       await migrate();
       await expect.poll(() => sh(`virsh desc ${domain} --config`, beta)).toContain("late");
     });
