@@ -254,7 +254,8 @@ export class Definitions {
   }
 
   async #keepLateEdit(uuid: string, spec: DomainSpec, definition: string): Promise<void> {
-    if (definition === (this.#stays.textOf(uuid, spec) ?? definition)) return;
+    const sent = this.#stays.textOf(uuid, spec);
+    if (sent === undefined || sent === definition) return;
     // Ignore a full file system: the caller must still end the guest.
     const path = await this.#marks.keepEdit(uuid, definition).catch(() => undefined);
     this.#log?.warn("a VM was edited in libvirt after it had left this host; its new host lacks the edit", {

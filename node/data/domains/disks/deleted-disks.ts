@@ -1,10 +1,11 @@
 /** Puts back a disk whose file was deleted while its guest ran. When the guest has ended, only this process has it open. */
 
-import { chmod, chown, link, rm, stat } from "node:fs/promises";
+import { link, rm, stat } from "node:fs/promises";
 import { toType } from "../../../../protocol/command-text.ts";
 import { messageOf } from "../../../../protocol/errors.ts";
 import { syncDirectoryOf } from "../../../../storage/files/byte-file.ts";
 import { fileIdOf, HeldFile } from "../../../../storage/files/held-file.ts";
+import { setOwnerAndMode } from "../../../../storage/files/own-files.ts";
 import { nameOfLink } from "../../../../storage/files/process-files.ts";
 import type { Log } from "../../../system/log.ts";
 import { copyToFile } from "../../attachment/copy-file.ts";
@@ -42,12 +43,11 @@ export async function closeAndPutBack(
 async function putBack(file: HeldFile): Promise<void> {
   const { name } = nameOfLink(file.link);
   const unfinished = `${name}.putting-back`;
-  const { mode, uid, gid } = await stat(file.link);
+  const before = await stat(file.link);
   await rm(unfinished, { force: true });
   try {
     await copyToFile(file.link, unfinished);
-    await chown(unfinished, uid, gid);
-    await chmod(unfinished, mode);
+    setOwnerAndMode(unfinished, before);
     // Unlike `rename`, this spares a file that has come meanwhile.
     await link(unfinished, name);
   } finally {
