@@ -9,6 +9,7 @@ import type { Api, BandwidthRule, DomainRow, HopReport } from "../contract/api.t
 import type { ControlClient } from "../contract/client.ts";
 import { namedHost } from "../contract/named-host.ts";
 import { replicationNotes } from "../contract/replication-notes.ts";
+import { lateEditNote } from "../contract/report-notes.ts";
 import { formatSize } from "../system/sizes.ts";
 import { bandwidth, duration, integer } from "./arguments.ts";
 import { type BusyCliOptions, busyParamsOf, withBusyOptions } from "./busy-options.ts";
@@ -327,6 +328,7 @@ export function formatReport(report: HopReport): string {
     ["transfer", transferOf(report)],
     ["total", `${formatDuration(report.totalMs)}${foretold("total")}`],
     ...replicationNotes(report).map((note): Field => ["replication", note]),
+    ["settings", lateEditNote(report)],
   ])}`;
 }
 

@@ -16,7 +16,7 @@ import type { Api, ApiEvent, ApiMethod, DomainRow, Drain, MigrationSummary, Plan
 import { DrainDestinations } from "./drain-destinations.ts";
 import type { BusyOptions } from "./fields.ts";
 import { HOSTS_ASKED_MAX, isOfOneHost } from "./nearest-host.ts";
-import { replicationNotes } from "./replication-notes.ts";
+import { reportNotes } from "./report-notes.ts";
 
 /** Calls an RPC method of the daemon. Rejects with an ApiError. */
 export type Call = <M extends ApiMethod>(
@@ -321,13 +321,13 @@ export class HostDrain {
       if (!isPatient || code !== "MIGRATION_FAILED" || !(await this.#isSilent(row, to.hostName))) throw error;
       throw new NodeError("PEER_UNREACHABLE", { host: to.hostName, reason }, { cause: error });
     });
-    const { wasRestarted, bootNotes = [], doubts = [] } = report;
+    const { wasRestarted, bootNotes = [] } = report;
     const restart = wasRestarted
       ? ["it wrote too much memory to move while it ran, and was restarted", ...bootNotes]
       : [];
     const isHere = report.replicationChanges?.some((change) => change.to === this.#plan.from.hostName);
     const why = isHere && obstacle !== undefined ? [`its replica has no other place: ${obstacle}`] : [];
-    return [...restart, ...replicationNotes(report), ...why, ...doubts].join("; ") || undefined;
+    return [...restart, ...reportNotes(report), ...why].join("; ") || undefined;
   }
 
   /** Keeps the VM's replicas off a host that is emptied of everything. Returns why that has failed, if it has. */

@@ -12,7 +12,7 @@ import { nodeErrorOf } from "../errors/told-errors.ts";
 import type { DomainRow, HopReport, MigrationSummary } from "./api.ts";
 import type { Call, DrainedHost } from "./drain.ts";
 import type { BusyOptions } from "./fields.ts";
-import { replicationNotes } from "./replication-notes.ts";
+import { reportNotes } from "./report-notes.ts";
 
 export type WayBack = {
   call: Call;
@@ -85,11 +85,7 @@ export function putBack(way: WayBack, vms: readonly Absence[]): Promise<Returned
     if (error !== undefined) return { ...row, outcome: "failed", reason: reasonOf(error, way.home) };
     try {
       const restart = report === undefined || report.wasOff ? await slots.run(() => startIfDue(way, vm)) : [];
-      const notes = [
-        ...restart,
-        ...(report === undefined ? [] : replicationNotes(report)),
-        ...(report?.doubts ?? []),
-      ];
+      const notes = [...restart, ...(report === undefined ? [] : reportNotes(report))];
       return { ...row, outcome: "returned", ...(notes.length > 0 && { reason: notes.join("; ") }) };
     } catch (cause) {
       const reason = `it is on ${way.home.hostName}, but does not start: ${nodeErrorOf(cause).message}`;

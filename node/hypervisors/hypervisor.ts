@@ -379,6 +379,8 @@ export interface Manager {
   usesExports(spec: DomainSpec): Promise<boolean>;
   /** Throws HYPERVISOR_IMMOVABLE if the VM's disks, settings or snapshots no longer match the migration's `config`. */
   refuseLateChanges(config: string): Promise<void>;
+  /** After `destroy` of a VM that has left: returns the file with settings that were edited after the handover, once. */
+  takeLateEdit(config: string): string | undefined;
   /**
    * Returns where the file of an arriving disk is created, because the manager's guests cannot open the data folder.
    */

@@ -6,7 +6,7 @@
 import { useEffect, useRef } from "preact/hooks";
 import { commandLine } from "../../protocol/command-text.ts";
 import type { Forecast, HistoryRow, Pass, RatePoint, Migration as Row } from "../contract/api.ts";
-import { replicationNotes } from "../contract/replication-notes.ts";
+import { reportNotes } from "../contract/report-notes.ts";
 import { Chart } from "./chart.tsx";
 import { type List, part } from "./client.ts";
 import { CancelButton } from "./commands.tsx";
@@ -82,8 +82,7 @@ export function Migration({ id }: { id: string }) {
 }
 
 function notesOf(report: NonNullable<Row["report"]>): string[] {
-  const { doubts = [], bootNotes = [] } = report;
-  return [...replicationNotes(report), ...doubts, ...bootNotes];
+  return [...reportNotes(report), ...(report.bootNotes ?? [])];
 }
 
 function Phases({ migration: { state, progress, report } }: { migration: Row }) {

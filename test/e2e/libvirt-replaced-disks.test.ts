@@ -283,15 +283,20 @@ describe.skipIf(LACK !== undefined)(
       await expect.poll(() => sh(`virsh desc ${domain} --config`, beta)).toContain("late");
     });
 
-    it("an edit on the former host after the handover is kept in a file, and only such an edit", async () => {
+    it("an edit on the former host after the handover is reported and kept, and only such an edit", async () => {
       await create("raw");
       const kept = `${alpha.dataDir}/libvirt/defined/${(await sh(`virsh domuuid ${domain}`)).trim()}.edited.xml`;
       await migrate();
       await migrate(beta, alpha);
       expect(existsSync(kept)).toBe(false);
-      await stalled("source-resumed", migrate, () => sh(`virsh desc ${domain} --config late`));
+      const edit = () => sh(`virsh desc ${domain} --config late`);
+      const said = await stalled("source-resumed", () => sojourn("migrate", domain, "beta"), edit);
+      expect(said).toContain("came after the handover");
+      expect(said).toContain(kept);
       expect(readFileSync(kept, "utf8")).toContain("<description>late<");
       expect(readFileSync(alpha.logPath, "utf8")).toContain(kept);
+      await migrate(beta, alpha);
+      expect(await migrate()).not.toHaveProperty("lateEdit");
     });
 
     it("a VM with a shared disk and a shared folder is saved without them, and keeps them in a restore", async () => {

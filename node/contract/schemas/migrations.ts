@@ -196,6 +196,12 @@ export const HopReport = z.strictObject({
       "the guest wrote too much memory: it was shut down, and booted at the destination; downtimeMs spans that",
     )
     .exactOptional(),
+  lateEdit: z
+    .string()
+    .describe(
+      "a file on the source with settings that were edited there after the handover; the VM lacks that edit",
+    )
+    .exactOptional(),
   bootNotes: z
     .array(z.string())
     .readonly()

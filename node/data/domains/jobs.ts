@@ -32,6 +32,8 @@ export class Jobs {
   migrationOf: (domain: string) => string | undefined = () => undefined;
   /** Returns the destination of the VM's migration, as long as that leaves the guest on its own disks. */
   sharingMigrationTo: (domain: string) => string | undefined = () => undefined;
+  /** Resolves when no aborted migration to this host still removes the VM's guest, or closes its copies. */
+  untilTidied: (domain: string) => Promise<void> = async () => undefined;
   /** Resolves when the VM's migration has ended, and the VM stays here. */
   cancelMigration: (domain: string, reason: string) => Promise<unknown> = async () => undefined;
   /** Forgets the VM's ended migrations whose other host is no member any more. Returns a member that one waits for. */

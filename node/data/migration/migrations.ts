@@ -79,6 +79,7 @@ export class Migrations {
       const outgoing = this.outgoing(domain);
       return outgoing?.sharesDisks ? outgoing.context.destination : undefined;
     };
+    deps.domains.jobs.untilTidied = (domain) => this.#incoming.untilTidied(domain);
     deps.domains.jobs.cancelMigration = (...cancel) => this.cancel(...cancel);
     deps.domains.jobs.forgetEnded = (domain) => this.#forgetEnded(domain);
     this.dials = new EarlyDials(deps);

@@ -429,6 +429,7 @@ export class IncomingPoints {
   ): Promise<Job> {
     const { hostName: host } = this.#deps;
     await awaitDisks(this.#deps, id);
+    await this.#jobs.untilTidied(id);
     // A new session from the same host replaces its earlier one, whose lost connection may not have been noticed yet.
     const [earlier] = this.#jobs.list(["reception"], id);
     if (earlier?.host === peer) await earlier.end("the VM's host began to send another recovery point");

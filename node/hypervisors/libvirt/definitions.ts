@@ -48,6 +48,8 @@ export class Definitions {
   readonly #held: HeldStarts;
   /** By UUID: why libvirt has refused the last definition. */
   readonly #refusals = new Map<string, Refusal>();
+  /** By UUID: the file with an edit that the VM has not taken along when it last left. */
+  readonly #lateEdits = new Map<string, string>();
   readonly #imageFolder: string;
   readonly #root: string | undefined;
   readonly #log: Pick<Log, "warn"> | undefined;
@@ -253,11 +255,19 @@ export class Definitions {
     }
   }
 
+  /** Implements `Manager.takeLateEdit`. */
+  takeLateEdit(uuid: string): string | undefined {
+    const path = this.#lateEdits.get(uuid);
+    this.#lateEdits.delete(uuid);
+    return path;
+  }
+
   async #keepLateEdit(uuid: string, spec: DomainSpec, definition: string): Promise<void> {
     const sent = this.#stays.textOf(uuid, spec);
     if (sent === undefined || sent === definition) return;
     // Ignore a full file system: the caller must still end the guest.
     const path = await this.#marks.keepEdit(uuid, definition).catch(() => undefined);
+    if (path !== undefined) this.#lateEdits.set(uuid, path);
     this.#log?.warn("a VM was edited in libvirt after it had left this host; its new host lacks the edit", {
       domain: spec.id,
       path,

@@ -286,6 +286,10 @@ export class LibvirtHypervisor implements Hypervisor, Adoption, Compatibility, M
     return refuseLateChanges(this.#deps.libvirt, config, this.#deps.root);
   }
 
+  takeLateEdit(config: string): string | undefined {
+    return this.#definitions.takeLateEdit(this.uuidOf(config));
+  }
+
   async disown(id: string): Promise<void> {
     // Ignore the error: dirty bitmaps that are left behind do no harm, and end with QEMU.
     await this.#client(id)

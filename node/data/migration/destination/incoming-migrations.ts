@@ -118,6 +118,12 @@ export class IncomingMigrations {
     }
   }
 
+  /** See `Jobs.untilTidied`. */
+  async untilTidied(domain: string): Promise<void> {
+    for (const each of this.all())
+      if (each.domain.id === domain && each.state.phase === "aborted") await each.idle();
+  }
+
   /** Stops this host's incoming migrations of the VM without telling the peers, and closes their files. */
   async forsake(domain: string): Promise<void> {
     for (const [id, driver] of this.#drivers) {
@@ -248,9 +254,7 @@ export class IncomingMigrations {
       if (begun !== undefined) return begun;
       const busy = this.all().find(({ domain: { id }, state }) => id === domain.id && !isOver(state));
       if (busy !== undefined) await this.#supersede(busy, peer, domain);
-      // An aborted migration may still be closing and labelling the copies.
-      for (const each of this.all())
-        if (each.domain.id === domain.id && each.state.phase === "aborted") await each.idle();
+      await this.untilTidied(domain.id);
       if (isLost()) throw new Error(`${peer} disconnected while its migration was queued`);
       const incoming = { migration, generation, domain, source: peer, dataBytes, mayDropPoints };
       const driver = this.#driver(incoming, destination.initial);

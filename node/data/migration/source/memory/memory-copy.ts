@@ -75,6 +75,7 @@ export class MemoryCopy {
   #freezeAttempt = -1;
   #isFreezeAsked = false;
   #stopWatchingEdits: (() => void) | undefined;
+  #lateEdit: string | undefined;
   readonly #preFreeze: PreFreeze;
   readonly #flushAhead: FlushAhead;
   #standstill!: Standstill;
@@ -289,7 +290,7 @@ export class MemoryCopy {
       : undefined;
   }
 
-  report(): Pick<HopReport, "slowed" | "downtimeMaxMs"> {
+  report(): Pick<HopReport, "slowed" | "downtimeMaxMs" | "lateEdit"> {
     const cpuShare = this.#slowdowns.findLast(({ share }) => share !== undefined)?.share;
     const durationMs = this.#slowdowns.reduce((ms, { cappedMs }) => ms + cappedMs, 0);
     const { isLimitChosen, limitMs } = this.#rules;
@@ -297,6 +298,7 @@ export class MemoryCopy {
       // Report no slowdown if the CPU limit was set only as the guest stopped.
       ...(cpuShare !== undefined && durationMs > 0 && { slowed: { cpuShare, durationMs } }),
       ...(isLimitChosen && { downtimeMaxMs: limitMs }),
+      ...(this.#lateEdit !== undefined && { lateEdit: this.#lateEdit }),
     };
   }
 
@@ -499,6 +501,7 @@ export class MemoryCopy {
       // Do not wait for the close: it takes round trips, and the migration ends only when the guest is gone.
       void this.disconnect();
       await deps.hypervisor.destroy(context.domain.id);
+      this.#lateEdit = deps.hypervisor.manager?.takeLateEdit(unpacked(context.domain).domain.config);
     } catch (error) {
       const facts = { migration: context.migration, reason: messageOf(error) };
       deps.log.error("the paused guest that a migration left on this host could not be removed", facts);

@@ -626,3 +626,25 @@ test("that copy can be adopted if the source of the way back is lost in post-cop
   await beta.adopt(id, { isSourceLost: true });
   expect(await firstBytes(beta, id)).toEqual(LATER);
 });
+
+test("a recovery point waits until the destination has removed the guest of a failed migration", async () => {
+  const { alpha, beta, id } = await replicated();
+  const { hypervisor } = beta;
+  const destroy = hypervisor.destroy.bind(hypervisor);
+  const { jobs } = beta.parts.domains;
+  const { untilTidied } = jobs;
+  const isWaiting = Promise.withResolvers<void>();
+  onTestFinished(() => isWaiting.resolve());
+  hypervisor.destroy = async (domain) => {
+    if (hypervisor.guests.has(domain)) await isWaiting.promise;
+    await destroy(domain);
+  };
+  alpha.parts.faults.arm("source-frozen:throw");
+  await expect(alpha.migrate(id, beta)).rejects.toMatchObject({ code: "MIGRATION_FAILED" });
+  jobs.untilTidied = (domain) => {
+    isWaiting.resolve();
+    return untilTidied(domain);
+  };
+  await alpha.point(id);
+  expect(await firstBytes(beta, id)).toEqual(LATER);
+});
