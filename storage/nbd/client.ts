@@ -95,14 +95,11 @@ export class NbdClient extends NbdCommands {
       const fields = { command, offset, length, target, receivedBytes: 0, errno: 0, extents };
       this.#pending.set(cookie, { ...fields, resolve, reject });
       const header = encodeRequest({ command, flags, cookie, offset, length });
-      if (data === undefined) {
-        this.#socket.write(header);
-      } else {
-        this.#socket.cork();
-        this.#socket.write(header);
-        this.#socket.write(data);
-        this.#socket.uncork();
-      }
+      // Requests that are made together share one system call.
+      this.#socket.cork();
+      process.nextTick(() => this.#socket.uncork());
+      this.#socket.write(header);
+      if (data !== undefined) this.#socket.write(data);
     });
   }
 

@@ -42,7 +42,13 @@ const WINDOW_BYTES = { mixed: 2 ** 30, uniform: 2 ** 32 - 2 ** 22 };
 /** Scattered blocks are read so many at a time, because one after the other would each wait for the daemon and the disk. */
 const BATCH_PIECES_MAX = 128;
 
+/** The daemon reads so many batches while this process works on the one before. */
+const BATCHES_AHEAD = 2;
+
 type Batch = { pieces: readonly ByteRange[] } | { zeroes: ByteRange };
+/** `damaged`: the blocks in which the daemon has just found damage that it cannot mend. */
+type ReadPieces = { read: Piece[]; damaged: DoubtedBlock[] };
+type ReadBatch = ReadPieces | { zeroes: ByteRange };
 
 /**
  * A disk that the daemon serves. `isIncremental`: the daemon marks what has changed since the image's recovery point.
@@ -115,9 +121,9 @@ export class FolderImage {
     const image = await createImage(this.#newPath, this.#shape);
     let bytes = 0;
     try {
-      for await (const batch of batchesOf(disk, [whole])) {
+      for await (const batch of readBatches(disk, [whole])) {
         if ("zeroes" in batch) continue;
-        const { read, damaged } = await readPieces(disk, batch.pieces);
+        const { read, damaged } = batch;
         doubted.push(...damaged);
         for (const { offset, contents } of read) {
           sums.set(offset / BLOCK_SIZE_BYTES, sumsOf(contents));
@@ -155,16 +161,16 @@ export class FolderImage {
     };
     const update = later(new ImageUpdate({ image, changes, sums, asidePath, take: this.#take }, known));
     let readBytes = 0;
-    for await (const batch of batchesOf(disk, update.wanted)) {
+    for await (const batch of readBatches(disk, update.wanted)) {
       if ("zeroes" in batch) {
         await update.takeZeroes(batch.zeroes);
         continue;
       }
-      const { read, damaged } = await readPieces(disk, batch.pieces);
+      const { read, damaged } = batch;
       doubted.push(...damaged);
       update.doubt(damaged);
       await update.take(read);
-      for (const { length } of batch.pieces) readBytes += length;
+      for (const { contents } of read) readBytes += contents.length;
     }
     return { readBytes, conflicts: await update.finish(), changesSha256: await changes.finish() };
   }
@@ -303,11 +309,21 @@ async function* batchesOf(disk: NbdClient, ranges: readonly ByteRange[]): AsyncG
   if (pieces.length > 0) yield { pieces };
 }
 
-/** Reads pieces of whole blocks at once. `damaged`: the blocks in which the daemon has just found damage that it cannot mend. */
-async function readPieces(
-  disk: NbdClient,
-  pieces: readonly ByteRange[],
-): Promise<{ read: Piece[]; damaged: DoubtedBlock[] }> {
+/** Reads the ranges, and keeps their order. */
+async function* readBatches(disk: NbdClient, ranges: readonly ByteRange[]): AsyncGenerator<ReadBatch> {
+  const ahead: Promise<ReadBatch>[] = [];
+  for await (const batch of batchesOf(disk, ranges)) {
+    const reading = "zeroes" in batch ? Promise.resolve(batch) : readPieces(disk, batch.pieces);
+    // Ignore the error here: it is thrown when the batch has its turn.
+    reading.catch(() => undefined);
+    ahead.push(reading);
+    if (ahead.length > BATCHES_AHEAD) yield ahead.shift()!;
+  }
+  yield* ahead;
+}
+
+/** Reads pieces of whole blocks at once. */
+async function readPieces(disk: NbdClient, pieces: readonly ByteRange[]): Promise<ReadPieces> {
   const read = await Promise.all(
     pieces.map(async ({ offset, length }) => ({ offset, contents: await disk.read(offset, length) })),
   );
