@@ -12,6 +12,7 @@ import type { HostDescription } from "../protocol/membership/messages.ts";
 import { watchDisks } from "../storage/files/hanging-disks.ts";
 import { SpaceReserve } from "../storage/files/space-reserve.ts";
 import { LevelMetadata } from "../storage/metadata/metadata.ts";
+import { LastBackups } from "./api/backups/last-backups.ts";
 import type { ApiDeps } from "./api/deps.ts";
 import { Dispatcher, type DispatcherDeps } from "./api/dispatch.ts";
 import { Changes } from "./api/events/changes.ts";
@@ -125,6 +126,7 @@ type DaemonDeps = {
   reader: FarReader;
   /** Resolved by `buildApi`, because restarting a busy VM needs the API's handlers. */
   restarts: PromiseWithResolvers<BusyRestarts>;
+  backups: PromiseWithResolvers<LastBackups>;
   moves: DomainMoves;
   watchers: ProgressWatchers;
   migrations: MigrationBook;
@@ -218,6 +220,7 @@ function buildDeps(host: Host): DaemonDeps {
   network.onAddresses(() => tellAddresses(cluster, gossip));
   const links = buildLinks(host, gossip);
   const restarts = Promise.withResolvers<BusyRestarts>();
+  const backups = Promise.withResolvers<LastBackups>();
   const data = new DataProcess(
     {
       log,
@@ -229,6 +232,8 @@ function buildDeps(host: Host): DaemonDeps {
       askToDial: (host, nonce) => gossip.dialBack.askForBulk(host, nonce),
       meetings: gossip.reach.forData,
       mayRun: (domain) => recovery.mayRun(domain),
+      isRestorable: async (domain) => (await backups.promise).isRestorable(domain),
+      refuseRestored: async (domain) => (await backups.promise).refuseSecondCopy(domain),
       doubtOfArrival: (domain, source) => recovery.doubtOfArrival(domain, source),
       isInMaintenance: async () => gossip.labels.isInMaintenance(identity.hostId),
       isPointLost: (domain, asked) => recovery.isPointLost(domain, asked),
@@ -289,7 +294,7 @@ function buildDeps(host: Host): DaemonDeps {
     config,
   );
   const counts = { space, domainCount };
-  const far = { commands, reader, restarts, recovery, failover, networks, maintain };
+  const far = { commands, reader, restarts, backups, recovery, failover, networks, maintain };
   return { network, ports, gossip, links, data, ...far, moves, watchers, migrations, eventLog, ...counts };
 }
 
@@ -418,7 +423,9 @@ function buildApi(host: Host, built: DaemonDeps, { usableKinds, warnings }: Know
     runWhileUp: (work) => void background.push(work),
     stop: () => stopped.resolve(),
   };
-  const handlers = apiHandlers(deps);
+  const backups = new LastBackups(deps);
+  built.backups.resolve(backups);
+  const handlers = apiHandlers(deps, backups);
   const notifier: Notifier = hostNotifier(deps, config, handlers);
   const audit = auditOf(host, eventLog);
   const socket = new ControlServer({ handlers, log, audit }, { socketPath: config.api.socketPath });

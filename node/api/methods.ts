@@ -9,7 +9,7 @@ import { backupHandlers } from "./backups/backup-methods.ts";
 import { BackupPlaces } from "./backups/backup-places.ts";
 import { BackupRuns } from "./backups/backup-runs.ts";
 import { folderBackupHandlers } from "./backups/folder-backups.ts";
-import { LastBackups, lastBackupHandlers } from "./backups/last-backups.ts";
+import { type LastBackups, lastBackupHandlers } from "./backups/last-backups.ts";
 import { restoreHandlers } from "./backups/restore-methods.ts";
 import { noticingContinued, scheduleHandlers } from "./backups/schedule-methods.ts";
 import { checkHandlers } from "./checks/check-methods.ts";
@@ -50,7 +50,7 @@ function forwardingWithTypedNames(deps: ApiDeps, own: ApiHandlers): ApiHandlers 
   return withTypedNames(deps, withForwarding(deps, own));
 }
 
-export function apiHandlers(deps: ApiDeps): ApiHandlers {
+export function apiHandlers(deps: ApiDeps, backups: LastBackups): ApiHandlers {
   const own = sparingServicedHosts(deps, {
     ...withDrainNotices(deps, withCards(deps, domainHandlers(deps))),
     ...withRules(deps, migrationHandlers(deps)),
@@ -59,7 +59,6 @@ export function apiHandlers(deps: ApiDeps): ApiHandlers {
   const health = new ClusterHealth(deps);
   const tried = new TriedCopies(deps, () => health.refresh());
   const checks = new OwnChecks(deps);
-  const backups = new LastBackups(deps);
   const inventories = new Inventories(deps);
   const status = statusHandlers(deps, { tried, health, checks, backups, inventories });
   const census = new CopyCensus(deps);

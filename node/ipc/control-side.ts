@@ -47,6 +47,10 @@ export type ControlSide = {
    * before the guest is resumed. Throws OWNERSHIP_UNCERTAIN.
    */
   mayRun(domain: string): Promise<readonly string[]>;
+  /** Whether another member could restore the VM from a backup. */
+  isRestorable(domain: string): Promise<boolean>;
+  /** Throws HOST_EXCLUDED if one may have done so. */
+  refuseRestored(domain: string): Promise<void>;
   /**
    * Returns the reason why the source of a migration has not proved that it owns the VM; undefined if it has proved it.
    * Call this before the migration may write to a copy of the VM on this host.

@@ -273,6 +273,8 @@ export type DomainSide = {
   ): Promise<string>;
   /** Adds a balloon that reports free pages to the settings of a new QEMU VM. */
   withBalloon(config: string): Promise<string>;
+  /** Call this when the VM has got a backup, or that was forgotten: it decides whether its autostart is held back. */
+  backupChanged(domain: string): Promise<void>;
   /** `isUnattended`: no operator has asked for it, so a device that holds other data is refused. */
   start(query: string, options?: { isUnattended: boolean }): Promise<DomainRecord>;
   halt(query: string, options?: { isDrain?: boolean }): Promise<DomainRecord>;

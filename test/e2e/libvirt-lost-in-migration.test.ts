@@ -1,5 +1,6 @@
 /** The source of a libvirt VM's migration is lost for good. The printed remedies must lead out. */
 
+import { readFileSync } from "node:fs";
 import { writeFile } from "node:fs/promises";
 import { join } from "node:path";
 import { afterEach, describe, expect, test } from "vitest";
@@ -119,6 +120,27 @@ describe.skipIf(LACK !== undefined)(
       await sojournJson(beta, ...restore);
       await sojournJson(beta, "start", "web");
       await untilWritten(beta);
+    });
+
+    test("a VM with only a backup autostarts after a boot, but not on a host that was revoked meanwhile", async () => {
+      await start();
+      await cluster.formed();
+      const sh = (script: string) => libvirt.run("alpha", "sh", "-ec", script);
+      const boot = async () => {
+        await alpha.kill9();
+        await sh("virsh destroy web; rm -r /run/libvirt/sojourn-starts");
+        await expect(sh("virsh start web")).rejects.toThrow("may have adopted");
+      };
+      await sojournJson(alpha, "backup", "web", "--to", join(cluster.folder, "backup"));
+      await expect.poll(() => sh(`ls ${alpha.dataDir}/libvirt/defined`)).toContain(".copied");
+      await boot();
+      await alpha.start();
+      await expect.poll(() => readFileSync(alpha.logPath, "utf8")).toContain("started in place of");
+      await boot();
+      await sojournJson(beta, "revoke", "alpha", "--force");
+      await alpha.start();
+      await expect.poll(() => readFileSync(alpha.logPath, "utf8")).toMatch(/has to wait.*from its backup/);
+      await expect(sh("virsh start web")).rejects.toThrow("may have adopted");
     });
   },
 );

@@ -8,6 +8,7 @@
 import { join } from "node:path";
 import { setTimeout as pause } from "node:timers/promises";
 import { toType } from "../../../protocol/command-text.ts";
+import { quietly } from "../../../protocol/errors.ts";
 import type { PlacedReplica } from "../../../protocol/placement.ts";
 import type {
   Api,
@@ -156,6 +157,11 @@ export class LastBackups {
       ...(forget && { forgottenAt: now }),
     };
     await this.#spread(withoutReplaced((await this.#records.all()).get(domain), news));
+    // Ignore the error: a data process that restarts looks at each VM anyway.
+    if (vm?.owner === self)
+      await quietly(() => this.#deps.data())
+        ?.domains.backupChanged(domain)
+        .catch(() => undefined);
     return { domain };
   }
 
@@ -163,6 +169,11 @@ export class LastBackups {
     await this.#add([news]);
     const record = (await this.#records.all()).get(news.domain);
     if (record !== undefined) await this.#tell(record);
+  }
+
+  /** See `ControlSide.isRestorable`. */
+  async isRestorable(domain: string): Promise<boolean> {
+    return this.#deps.peers.views().length > 0 && (await this.#records.all()).get(domain)?.last !== undefined;
   }
 
   /** Throws HOST_EXCLUDED if other hosts may have restored this host's VM, and cannot tell it so. */

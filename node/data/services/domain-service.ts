@@ -21,6 +21,7 @@ import { leftOverOf } from "../domains/copies/left-over.ts";
 import { filesIn, type LeftOverItem, removeItems } from "../domains/copies/left-over-items.ts";
 import type { PurgeDeps } from "../domains/copies/purge.ts";
 import { hasGuestEnded } from "../domains/guests/guest-end.ts";
+import type { GuestStarts } from "../domains/guests/guest-start.ts";
 import type { HostDomains } from "../domains/host-domains.ts";
 import type { Migrations } from "../migration/migrations.ts";
 import type { IncomingPoints } from "../replicas/incoming-points.ts";
@@ -34,6 +35,7 @@ export type DomainServiceDeps = PurgeDeps & {
   migrations: Migrations;
   replication: Replication;
   points: IncomingPoints;
+  starts: Pick<GuestStarts, "changed">;
   hypervisors: ReadonlyMap<string, Hypervisor>;
   qemuExecutable: string;
 };
@@ -68,6 +70,10 @@ export class DomainService implements DomainSide {
 
   async withBalloon(config: string): Promise<string> {
     return withBalloon(config);
+  }
+
+  async backupChanged(domain: string): Promise<void> {
+    this.#deps.starts.changed(domain);
   }
 
   start(query: string, options?: { isUnattended: boolean }): Promise<DomainRecord> {

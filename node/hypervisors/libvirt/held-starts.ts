@@ -1,5 +1,5 @@
 /**
- * While a host is down, another one may adopt a VM of which it has a copy. So after a boot, libvirt's hook holds such a VM
+ * While a host is down, another one may adopt a VM of which it has a copy, or restore its backup. So after a boot, libvirt's hook holds such a VM
  * back until the daemon has asked the other hosts. The daemon then makes up for the start that the hook has refused.
  *
  *     <the folder of defined-marks.ts>/<UUID>.copied    names the next folder, which a boot empties

@@ -5,6 +5,7 @@
 
 import { generateKeyPair } from "@libp2p/crypto/keys";
 import { peerIdFromPrivateKey } from "@libp2p/peer-id";
+import { LastBackups } from "../../../node/api/backups/last-backups.ts";
 import type { ApiDeps } from "../../../node/api/deps.ts";
 import { EventLog } from "../../../node/api/events/event-log.ts";
 import { apiHandlers } from "../../../node/api/methods.ts";
@@ -112,8 +113,7 @@ export async function crowdHandlers(all: GossipHosts, { hosts, domainsEach }: Cr
     networks: { all: () => [], orphans: async () => [] },
     data: () => ({ status: { problemOf: async () => undefined } }),
   };
-  return apiHandlers({
-    ...deps,
-    failover: { look: () => undefined, domains: [], claims: new Map() },
-  } as unknown as ApiDeps);
+  const failover = { look: () => undefined, domains: [], claims: new Map() };
+  const whole = { ...deps, failover } as unknown as ApiDeps;
+  return apiHandlers(whole, new LastBackups(whole));
 }

@@ -162,6 +162,8 @@ function trustingControl(
     },
     verdictOn: async () => "fits",
     mayRun: async () => [],
+    isRestorable: async () => false,
+    refuseRestored: async () => undefined,
     doubtOfArrival: async () => undefined,
     isInMaintenance: async () => false,
     isPointLost: async () => false,

@@ -12,7 +12,7 @@ import type { HostDomains } from "../host-domains.ts";
 
 export type AutostartsDeps = DataDeps<"self" | "metadata" | "log"> & {
   held: HeldStarts;
-  control: Pick<ControlSide, "mayRun">;
+  control: Pick<ControlSide, "mayRun" | "isRestorable" | "refuseRestored">;
   domains: Pick<HostDomains, "start">;
   hypervisors: ReadonlyMap<string, Pick<Hypervisor, "manager">>;
 };
@@ -64,6 +64,7 @@ export class Autostarts {
       // This gives the VM up if another host has adopted it.
       await control.mayRun(id);
       if (!this.#isOwn(await metadata.domains.get(id))) return held.forgetWanted(uuid);
+      await control.refuseRestored(id);
       await held.allow(uuid);
     }
     await ((await this.#hasCopy(id)) ? held.holdAfterBoot(uuid) : held.holdNoMore(uuid));
@@ -85,8 +86,9 @@ export class Autostarts {
 
   /** Any host may have imported an export. */
   async #hasCopy(id: string): Promise<boolean> {
-    const { self, metadata } = this.#deps;
+    const { self, metadata, control } = this.#deps;
     const copies = [...(await metadata.replications.list(id)), ...(await metadata.replicas.list(id))];
-    return copies.some(({ host }) => host !== self) || (await metadata.exports.list(id)).length > 0;
+    if (copies.some(({ host }) => host !== self)) return true;
+    return (await metadata.exports.list(id)).length > 0 || control.isRestorable(id);
   }
 }

@@ -37,7 +37,7 @@ function look({ ask = async (_: number) => {}, start = async (_: number) => {} }
   };
   const deps = {
     ...{ self: "A", metadata, held, log: NO_LOG },
-    control: { mayRun: step("ask", ask) },
+    control: { mayRun: step("ask", ask), isRestorable: async () => false, refuseRestored: async () => {} },
     domains: { start: step("start", start) },
     hypervisors: new Map([["libvirt", { manager: { uuidOf: () => "u" } }]]),
   };
