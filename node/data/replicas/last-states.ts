@@ -24,11 +24,20 @@ const isLast = ({ ownEndUntilMs }: State): boolean => ownEndUntilMs !== undefine
 
 /** Sets aside the states that the replica would keep beside the next point. Throws PEER_REFUSED. */
 export async function setAsideBeforePoint(deps: Deps, domain: DomainDescription): Promise<void> {
-  const held = await deps.kept.held(domain.id);
-  const keep = held === undefined ? 1 : await deps.aside.keepOf(held);
+  const withNewest = await keepsNewest(deps, domain);
   // Keep the points that were set aside last, too. A libvirt snapshot and its commit each change the disks, and the
   // user needs the points from before both.
-  await orRefusePoint(deps, domain, deps.aside.add(domain.id, { sparesNewest: true, withNewest: keep > 1 }));
+  await orRefusePoint(deps, domain, deps.aside.add(domain.id, { sparesNewest: true, withNewest }));
+}
+
+/** Whether `setAsideBeforePoint` would set more aside now, because a larger `keep` has become known since. */
+export async function isSetAsideDue(deps: Deps, domain: DomainDescription): Promise<boolean> {
+  return deps.aside.isNeeded(domain.id, { withNewest: await keepsNewest(deps, domain) });
+}
+
+async function keepsNewest({ kept, aside }: Deps, { id }: DomainDescription): Promise<boolean> {
+  const held = await kept.held(id);
+  return held !== undefined && (await aside.keepOf(held)) > 1;
 }
 
 /** Throws PEER_REFUSED if a path of the replica leads to other data, and its other files are a last state. */

@@ -50,7 +50,7 @@ import {
 } from "./copy-state.ts";
 import { contentsOf } from "./foreign-writes.ts";
 import type { KeptPoints } from "./kept-points.ts";
-import { refuseForeignLastState, setAsideBeforePoint } from "./last-states.ts";
+import { isSetAsideDue, refuseForeignLastState, setAsideBeforePoint } from "./last-states.ts";
 import { say } from "./point-link.ts";
 import { Rearrangement, type RearrangementDeps } from "./rearrangement.ts";
 import { ReplicaWriter } from "./replica-writer.ts";
@@ -273,12 +273,14 @@ export class PointReception {
         const { schedules } = message;
         const { domain, generation } = this.#begin;
         this.#keep = schedules.find(({ host }) => host === this.#deps.self)?.keep ?? 1;
-        return takeSchedules(this.#deps, {
-          domain: domain.id,
-          owner: this.#channel.peer,
-          generation,
-          schedules,
-        });
+        const owner = this.#channel.peer;
+        await takeSchedules(this.#deps, { domain: domain.id, owner, generation, schedules });
+        // `open` went by the former `keep`. Only a replica that is not being written can be set aside.
+        if (this.#rearrangement !== undefined && (await isSetAsideDue(this.#deps, domain)))
+          await this.#refuse(
+            "it first has to set its last recovery point aside, which the next attempt does",
+          );
+        return;
       }
       case "choices": {
         const { domain, generation } = this.#begin;
@@ -460,7 +462,10 @@ export class PointReception {
   /** Fails the point if a replica file was deleted or replaced meanwhile. The next point then compares the disks. */
   async #refuseDisplaced(): Promise<void> {
     const reason = this.#edit?.displacement;
-    if (reason === undefined) return;
+    if (reason !== undefined) await this.#refuse(reason);
+  }
+
+  async #refuse(reason: string): Promise<never> {
     const error = new NodeError("PEER_REFUSED", { host: this.#deps.hostName, reason });
     await this.#failed(error);
     throw error;

@@ -99,6 +99,19 @@ test("a renamed disk sets the only point aside if `keep` was raised since", asyn
   expect(Object.values(await statesOn(beta, id))).toEqual([2, 1]);
 });
 
+test("a renamed disk sets an old copy aside, although its host learns `keep` only with the first point", async () => {
+  const { alpha, beta } = await startHosts();
+  const id = await beta.create();
+  await beta.write(id, { block: 0, byte: 1 });
+  await beta.migrate(id, alpha);
+  await alpha.write(id, { block: 0, byte: 2 });
+  await alpha.service.domains.halt(id);
+  await alpha.service.domains.change({ domain: id, renamedVbds: [{ from: "root", to: "system" }] });
+  await alpha.service.replication.protect(id, { host: "beta", name: "beta", everyMs: 60_000, keep: 3 });
+  await alpha.point(id);
+  expect(Object.values(await statesOn(beta, id))).toEqual([2, 1]);
+});
+
 test("a larger `keep` holds for set-aside points before the next point has arrived", async () => {
   const { alpha, beta, id } = await replicated(2);
   await alpha.service.domains.halt(id);
