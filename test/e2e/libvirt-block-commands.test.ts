@@ -259,7 +259,7 @@ describe.skipIf(LACK !== undefined)(
       };
       // The message depends on the write at which the room ends.
       await expect(takeMany()).rejects.toThrow(
-        /while writing VM state|Could not create snapshot|does not support snapshots/,
+        /while writing VM state|writev_vmstate failed|Could not create snapshot|does not support snapshots/,
       );
       await point.release();
       await expectWorking(vm);
