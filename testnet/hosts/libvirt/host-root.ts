@@ -80,6 +80,6 @@ export async function unpackRoot(packages: readonly string[], root: string): Pro
 function packagesOf(release: Release): string[] {
   // Debian 12's own QEMU corrupts the memory of an emulated guest that migrates.
   if (release === "12") return [...TOOLS, ...QEMU.map((name) => `${name}/bookworm-backports`)];
-  // This libvirt does not start without a program for firewalls.
-  return [...TOOLS, ...QEMU, "nftables"];
+  // This libvirt does not start without a program for firewalls, and has virtlockd in packages of its own.
+  return [...TOOLS, ...QEMU, "nftables", "libvirt-daemon-lock", "libvirt-daemon-plugin-lockd"];
 }
