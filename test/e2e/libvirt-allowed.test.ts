@@ -159,9 +159,10 @@ describe.skipIf(LACK !== undefined)(`machines with many settings${LACK ? ` (lack
     await expect(alpha.call("migrate", move)).rejects.toMatchObject({ code: "HOST_UNFIT" });
 
     writeFileSync(libvirt.path("beta", rom), Buffer.alloc(4096));
-    expect(await monitor("device_add nvme,serial=1")).toBe("");
-    await expect(alpha.call("plan", { domain: "small" })).rejects.toThrow(/cannot be migrated.*nvme/);
-    await expect(alpha.call("migrate", move)).rejects.toThrow(/says that it cannot be migrated.*nvme/);
+    expect(await monitor("object_add memory-backend-ram,id=shared,size=1M")).toBe("");
+    expect(await monitor("device_add ivshmem-plain,memdev=shared,master=off")).toBe("");
+    await expect(alpha.call("plan", { domain: "small" })).rejects.toThrow(/cannot be migrated.*ivshmem/);
+    await expect(alpha.call("migrate", move)).rejects.toThrow(/says that it cannot be migrated.*ivshmem/);
     await virsh(alpha, "destroy", "small");
   });
 
