@@ -335,6 +335,9 @@ export interface LiveImport {
   unfinished(): readonly string[];
 }
 
+/** Called when a guest has started or ended, or only been resumed. Without a `uuid`, any guest may have changed. */
+export type GuestListener = (uuid?: string, only?: "resumed") => void;
+
 /**
  * Another program, such as libvirt, that manages the VMs all the time, while Sojourn only moves them. Such a VM can be
  * released while it runs.
@@ -359,11 +362,8 @@ export interface Manager {
   processOf(config: string): { pid: number; startTime: string } | undefined;
   /** Returns the times that the VM's files had just before its last start. */
   timesBeforeStart(config: string): Promise<TimesBeforeStart>;
-  /**
-   * Calls `changed` when a guest has started or ended, until the signal is aborted. Without a `uuid`, that may have
-   * happened to any guest.
-   */
-  watchGuests(changed: (uuid?: string) => void, signal: AbortSignal): void;
+  /** Calls `changed` until the signal is aborted. */
+  watchGuests(changed: GuestListener, signal: AbortSignal): void;
   /** Changes the VM generation ID in the manager's stored definition, which `start` would otherwise use unchanged. */
   renewGenerationId(config: string): Promise<void>;
   /** Returns the memory that these settings give a VM. The manager can change it. */

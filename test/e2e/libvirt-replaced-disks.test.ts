@@ -322,7 +322,11 @@ describe.skipIf(LACK !== undefined)(
         until("a report", () => reports.length >= length || undefined);
       const watch = new AbortController();
       onTestFinished(() => watch.abort());
-      void watchGuests(libvirt.socketFolder("alpha"), (which) => reports.push(which), watch.signal);
+      void watchGuests(
+        libvirt.socketFolder("alpha"),
+        (which, only) => only ?? reports.push(which),
+        watch.signal,
+      );
       await reported(1);
       await libvirt.killLibvirt("alpha");
       await libvirt.startLibvirt("alpha");
@@ -331,6 +335,18 @@ describe.skipIf(LACK !== undefined)(
       await reported(4);
       expect(reports).toEqual([undefined, undefined, uuid, uuid]);
       expect(await backedUp()).toEqual([NEXT, "00"]);
+    });
+
+    it("other hosts learn at once that a guest which arrived paused is resumed, also after a restart of the daemon", async () => {
+      await create("raw");
+      await sh(`virsh suspend ${domain}`);
+      await migrate();
+      await beta.restart();
+      const state = async () => (await alpha.call("show", { domain })).state;
+      await expect.poll(state).toBe("suspended");
+      await sh(`virsh resume ${domain}`, beta);
+      // The regular check would notice it after 30 s.
+      await expect.poll(state, { timeout: 20_000 }).toBe("running");
     });
 
     it("the way back brings a larger file that has replaced the disk", async () => {

@@ -1,5 +1,6 @@
 /** Receives the events of VMs from libvirt. A VM need not exist yet. */
 
+import type { GuestListener } from "../hypervisor.ts";
 import type { RpcConnection } from "./rpc-connection.ts";
 import { domainArgument, readDomainRef } from "./rpc-protocol.ts";
 import * as xdr from "./xdr.ts";
@@ -7,6 +8,7 @@ import * as xdr from "./xdr.ts";
 /** libvirt's number for the class of life cycle events, and for some events in it. */
 const LIFECYCLE = 0;
 const STARTED = 2;
+const RESUMED = 4;
 const STOPPED = 5;
 const CRASHED = 8;
 
@@ -42,15 +44,13 @@ export async function listenToDomain(
   await connection.call("CONNECT_DOMAIN_EVENT_CALLBACK_REGISTER_ANY", xdr.int(LIFECYCLE), domain);
 }
 
-/** Calls `changed` whenever the guest of any VM has started or ended, until the connection closes. */
-export async function listenToLifecycles(
-  connection: RpcConnection,
-  changed: (uuid: string) => void,
-): Promise<void> {
+/** Calls `changed` whenever the guest of any VM has started, ended or been resumed, until the connection closes. */
+export async function listenToLifecycles(connection: RpcConnection, changed: GuestListener): Promise<void> {
   connection.on("event", (procedure, body) => {
     if (procedure !== "DOMAIN_EVENT_CALLBACK_LIFECYCLE") return;
     const [_registration, { uuid }, event] = [body.int(), readDomainRef(body), body.int()];
     if ([STARTED, STOPPED, CRASHED].includes(event)) changed(uuid);
+    if (event === RESUMED) changed(uuid, "resumed");
   });
   const allDomains = xdr.optional(undefined);
   await connection.call("CONNECT_DOMAIN_EVENT_CALLBACK_REGISTER_ANY", xdr.int(LIFECYCLE), allDomains);

@@ -4,6 +4,7 @@ import { once } from "node:events";
 import { connect } from "node:net";
 import { join } from "node:path";
 import { setTimeout as pause } from "node:timers/promises";
+import type { GuestListener } from "../hypervisor.ts";
 import { listenToLifecycles } from "./domain-events.ts";
 import { Libvirt } from "./libvirt.ts";
 
@@ -17,7 +18,7 @@ const NEEDED_AT_SHUTDOWN = ["virtstoraged-sock", "virtnetworkd-sock"];
 /** Implements `Manager.watchGuests`. Never rejects. */
 export async function watchGuests(
   socketFolder: string,
-  changed: (uuid?: string) => void,
+  changed: GuestListener,
   signal: AbortSignal,
 ): Promise<void> {
   const libvirt = new Libvirt(socketFolder);
@@ -41,7 +42,7 @@ async function keepAwake(path: string, signal: AbortSignal): Promise<void> {
   }
 }
 
-async function listenUntilClosed(libvirt: Libvirt, changed: (uuid?: string) => void): Promise<void> {
+async function listenUntilClosed(libvirt: Libvirt, changed: GuestListener): Promise<void> {
   const connection = await libvirt.connect();
   try {
     const closed = once(connection, "close");

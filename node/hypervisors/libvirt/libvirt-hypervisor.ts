@@ -20,6 +20,7 @@ import {
   type Compatibility,
   type DomainSpec,
   type DomainStatus,
+  type GuestListener,
   type Hypervisor,
   hasEnded,
   type IncomingMemory,
@@ -244,7 +245,7 @@ export class LibvirtHypervisor implements Hypervisor, Adoption, Compatibility, M
     return qemuProcessOf(this.#deps.host.socketFolder, this.uuidOf(config));
   }
 
-  watchGuests(changed: (uuid?: string) => void, signal: AbortSignal): void {
+  watchGuests(changed: GuestListener, signal: AbortSignal): void {
     void watchGuests(this.#deps.host.socketFolder, changed, signal);
   }
 

@@ -8,7 +8,7 @@ import { HeldStarts } from "../../../hypervisors/libvirt/held-starts.ts";
 import { hangingDiskOf } from "../disks/answering-disks.ts";
 import { displacementsLater } from "../disks/guest-files.ts";
 import { Autostarts, type AutostartsDeps } from "./autostarts.ts";
-import { type GuestEndDeps, noteEnd } from "./guest-end.ts";
+import { type GuestEndDeps, noteEnd, noteResume } from "./guest-end.ts";
 import { isInLine } from "./present-guest.ts";
 
 export type GuestStartDeps = Omit<GuestEndDeps, "migrations"> & {
@@ -70,13 +70,13 @@ export class GuestStarts {
     void this.#autostarts.look(domain);
     if (this.#watched.has(manager)) return;
     this.#watched.add(manager);
-    const changed = async (uuid?: string): Promise<void> => {
+    const changed = async (uuid?: string, only?: "resumed"): Promise<void> => {
       for (const { id, hypervisor, config } of await this.#own()) {
         if (hypervisor === kind && (uuid === undefined || manager.uuidOf(config) === uuid))
-          void this.#look(id);
+          void (only ? noteResume(id, this.#deps) : this.#look(id));
       }
     };
-    manager.watchGuests((uuid) => void changed(uuid).catch(() => undefined), this.#stopped.signal);
+    manager.watchGuests((...event) => void changed(...event).catch(() => undefined), this.#stopped.signal);
   }
 
   /** The regular check. It skips VMs whose disks hang. */
