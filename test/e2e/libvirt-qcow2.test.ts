@@ -11,12 +11,15 @@ import { afterAll, beforeAll, describe, expect, it } from "vitest";
 import { Cluster, type ClusterHost } from "../../testnet/harness/cluster.ts";
 import { commandLine } from "../../testnet/harness/executable.ts";
 import { until } from "../../testnet/harness/waiting.ts";
+import { USUAL_RELEASES } from "../../testnet/hosts/libvirt/host-root.ts";
 import { IMAGES } from "../../testnet/hosts/libvirt/install.ts";
 import { LibvirtHosts, libvirtLacks } from "../../testnet/hosts/libvirt/libvirt-hosts.ts";
 import { HAS_ASSEMBLER } from "../node/hypervisors/qemu/sector-guest.ts";
 import { DISK_BYTES, makeImage } from "./qcow2-images.ts";
 
 const LACK = HAS_ASSEMBLER ? libvirtLacks() : "as and ld";
+/** A newer libvirt cannot take a running guest's snapshot with a space in its name. */
+const SNAPSHOT = USUAL_RELEASES === "12" ? "before the move" : "before";
 const DISK = "/var/lib/libvirt/images/vm.qcow2";
 const XML = `<domain type='qemu'>
   <name>vm</name><memory unit='MiB'>32</memory><vcpu>1</vcpu><iothreads>1</iothreads>
@@ -190,12 +193,12 @@ describe.skipIf(LACK !== undefined)(
     it(
       "moves with its snapshots, and back by changed blocks although the image grew",
       async () => {
-        await virsh(alpha, "snapshot-create-as", "vm", "before the move");
+        await virsh(alpha, "snapshot-create-as", "vm", SNAPSHOT);
         await alpha.call("migrate", { domain: "vm", to: "beta" });
         await expectClean(alpha, DISK);
         await works(beta);
         const there = await pathOn(beta);
-        expect(await virsh(beta, "snapshot-dumpxml", "vm", "before the move")).toContain(there);
+        expect(await virsh(beta, "snapshot-dumpxml", "vm", SNAPSHOT)).toContain(there);
         const {
           return: [{ inserted }],
         } = JSON.parse(await virsh(beta, "qemu-monitor-command", "vm", '{"execute":"query-block"}'));
@@ -205,7 +208,7 @@ describe.skipIf(LACK !== undefined)(
         await expectClean(beta, there);
         await works(alpha);
         expect(await virsh(alpha, "snapshot-current", "vm", "--name")).toBe("after");
-        expect(await virsh(alpha, "snapshot-parent", "vm", "after")).toBe("before the move");
+        expect(await virsh(alpha, "snapshot-parent", "vm", "after")).toBe(SNAPSHOT);
       },
       PATIENCE_MS,
     );
@@ -225,7 +228,7 @@ describe.skipIf(LACK !== undefined)(
         expect(await sumOf("beta", there)).toBe(await sumOf("alpha", DISK));
         await beta.call("start", { domain: "vm" });
         await works(beta);
-        await virsh(beta, "snapshot-revert", "vm", "before the move");
+        await virsh(beta, "snapshot-revert", "vm", SNAPSHOT);
         await works(beta);
       },
       PATIENCE_MS,
