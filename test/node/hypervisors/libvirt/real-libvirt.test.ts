@@ -144,8 +144,10 @@ describe.skipIf(LACK !== undefined)(`a real libvirt${LACK ? ` (this machine lack
   }
 
   it("describes the host and a domain that is off, and ends that without an error", async () => {
-    expect(await libvirt.version()).toMatchObject({ major: 9 });
-    expect(await libvirt.qemuVersion()).toMatchObject({ major: 10 });
+    const [own, qemus] = [await libvirt.version(), await libvirt.qemuVersion()];
+    const said = await hosts.virsh(HOST, "version");
+    expect(said).toContain(`library: libvirt ${own.major}.${own.minor}.`);
+    expect(said).toContain(`hypervisor: QEMU ${qemus.major}.${qemus.minor}.`);
     expect(await libvirt.domains()).toEqual([{ name: NAME, uuid: UUID, id: -1 }]);
     expect([await libvirt.isNetworkActive("direct"), await libvirt.isNetworkActive("other")]).toEqual([
       true,
@@ -166,7 +168,7 @@ describe.skipIf(LACK !== undefined)(`a real libvirt${LACK ? ` (this machine lack
   it("says whether it would accept a definition, and changes nothing; knows a network's port groups", async () => {
     await libvirt.tryDefinition(XML);
     const withDevice = (device: string) => libvirt.tryDefinition(XML.replace("</devices>", `${device}$&`));
-    await expect(withDevice("<watchdog model='itco'/>")).rejects.toThrow("itco");
+    await expect(withDevice("<watchdog model='future'/>")).rejects.toThrow("future");
     // This one parses, and fails only in the validation.
     await expect(
       withDevice("<input type='passthrough' bus='usb'><source evdev='/dev/null'/></input>"),
