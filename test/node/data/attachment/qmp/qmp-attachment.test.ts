@@ -333,7 +333,7 @@ describe.skipIf(!hasQemu)("if QEMU uses a vbd's file directly", () => {
     await client.execute("cont");
     // Switch the machine off through its power register. Repeat this, because the register works only after the
     // firmware has set its address.
-    while (!isDown) await client.execute("human-monitor-command", { "command-line": "o /w 0x604 0x2000" });
+    while (!isDown) await client.execute("human-monitor-command", { "command-line": "o /h 0x604 0x2000" });
     // Since the power-off, the attachment reads QEMU's bitmaps. `harvest` waits until it has read them.
     await attachment.harvest();
     expect(attachment.isNative).toBe(false);
