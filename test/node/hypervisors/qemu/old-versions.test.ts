@@ -243,7 +243,9 @@ describe.skipIf(!isOld)("with an installed QEMU from before 9.0", () => {
     const { controlPath } = new DomainFolder({ runDir: join(vbds.dir, side), id: ID });
     const { client, release } = await qmp.acquire(controlPath);
     try {
-      return await client.execute("human-monitor-command", { "command-line": "xp /65536xw 0xc0000" });
+      const lines = await client.execute("human-monitor-command", { "command-line": "xp /65536xw 0xc0000" });
+      // The versions pad the addresses differently.
+      return lines.replaceAll(/^0+/gm, "");
     } finally {
       release();
     }
