@@ -72,7 +72,7 @@ test("a domain that another program has started is recorded as running, and one 
 test("a start and an end are recorded on the manager's event, without the regular check", async () => {
   const starts = new GuestStarts({
     ...deps,
-    control: { mayRun: async () => [] },
+    control: { mayRun: async () => [], isRestorable: async () => false, refuseRestored: async () => {} },
     config: { dataDir: folder, libvirt: { socketFolder: folder } },
   });
   vi.useFakeTimers({ toFake: ["setInterval"] });
