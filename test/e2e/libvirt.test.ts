@@ -248,7 +248,7 @@ describe.skipIf(LACK !== undefined)(
     it("gets each host's own user, emulator and screen, and replaces no VM of the same XML", async () => {
       const disk = DISK.replace("vm.img", "own.img");
       const devices = `<graphics type='vnc' port='5977' listen='0.0.0.0'/><video><model type='none'/></video>
-        <channel type='unix'><source mode='bind' path='/var/lib/libvirt/qemu/own-channel'/><target type='virtio' name='own'/></channel>`;
+        <channel type='unix'><source mode='bind' path='/var/lib/libvirt/qemu/channel/own'/><target type='virtio' name='own'/></channel>`;
       const xml = XML.replace("<name>vm", "<name>own")
         .replace("c001", "c004")
         .replace("qemu-system-x86_64", "kvm")
@@ -260,6 +260,8 @@ describe.skipIf(LACK !== undefined)(
       await writeFile(join(folder, "own.xml"), xml);
       await libvirt.run("alpha", "cp", join(folder, "vm.img"), disk);
       for (const name of ["alpha", "beta"]) await libvirt.virsh(name, "define", join(folder, "own.xml"));
+      // A newer libvirt has its own channels elsewhere.
+      await libvirt.run("alpha", "mkdir", "-p", "/var/lib/libvirt/qemu/channel");
       await libvirt.virsh("alpha", "start", "own");
       const definitionOn = (name: string): Promise<string> =>
         libvirt.virsh(name, "dumpxml", "own", "--inactive");
@@ -276,7 +278,7 @@ describe.skipIf(LACK !== undefined)(
       await move();
       expect(await userOn("beta")).toBe("libvirt-qemu");
       expect(await libvirt.virsh("beta", "domdisplay", "own")).toMatch(/^vnc:..(127.0.0.1|localhost):0/);
-      expect(await definitionOn("beta")).not.toMatch(/seclabel|own-channel|bin\/kvm|0\.0\.0\.0/);
+      expect(await definitionOn("beta")).not.toMatch(/seclabel|channel\/own|bin\/kvm|0\.0\.0\.0/);
       await beta.call("migrate", { domain: "own", to: "alpha" });
       expect(await userOn("alpha")).toBe("root");
       expect(await definitionOn("alpha")).toBe(atFirst);
