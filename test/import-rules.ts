@@ -63,6 +63,7 @@ export const CLI_MAY_IMPORT = [
   "node/contract/network-words.ts",
   "node/contract/network-dependence.ts",
   "node/contract/replication-notes.ts",
+  "node/contract/report-notes.ts",
   "node/contract/start-words.ts",
   "node/contract/way-back.ts",
   "protocol/labels.ts",
