@@ -47,7 +47,7 @@ export type ControlSide = {
    * before the guest is resumed. Throws OWNERSHIP_UNCERTAIN.
    */
   mayRun(domain: string): Promise<readonly string[]>;
-  /** Whether another member could restore the VM from a backup. */
+  /** Whether the VM has a backup, from which another host could restore it. */
   isRestorable(domain: string): Promise<boolean>;
   /** Throws HOST_EXCLUDED if one may have done so. */
   refuseRestored(domain: string): Promise<void>;

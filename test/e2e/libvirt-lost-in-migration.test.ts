@@ -133,6 +133,7 @@ describe.skipIf(LACK !== undefined)(
       };
       await sojournJson(alpha, "backup", "web", "--to", join(cluster.folder, "backup"));
       await expect.poll(() => sh(`ls ${alpha.dataDir}/libvirt/defined`)).toContain(".copied");
+      await alpha.restart();
       await boot();
       await alpha.start();
       await expect.poll(() => readFileSync(alpha.logPath, "utf8")).toContain("started in place of");

@@ -173,7 +173,7 @@ export class LastBackups {
 
   /** See `ControlSide.isRestorable`. */
   async isRestorable(domain: string): Promise<boolean> {
-    return this.#deps.peers.views().length > 0 && (await this.#records.all()).get(domain)?.last !== undefined;
+    return (await this.#records.all()).get(domain)?.last !== undefined;
   }
 
   /** Throws HOST_EXCLUDED if other hosts may have restored this host's VM, and cannot tell it so. */

@@ -184,7 +184,8 @@ export class Replication {
       this.#plan(id);
     }
     await stored;
-    await this.#tell(domain);
+    // The host may refuse its first point for the sake of the former `keep`.
+    await this.#tell(domain, keep < (known?.keep ?? 1) ? [host] : []);
     return domain;
   }
 
@@ -445,13 +446,13 @@ export class Replication {
   }
 
   /**
-   * Sends the present schedules to the hosts with replicas, without waiting for them. The hosts in `ended` are told
+   * Sends the present schedules to the hosts with replicas, without waiting for them. The hosts in `also` are told
    * even without a complete point, because they may have an incomplete replica.
    */
-  async #tell({ id, generation }: DomainRecord, ended: readonly string[] = []): Promise<void> {
+  async #tell({ id, generation }: DomainRecord, also: readonly string[] = []): Promise<void> {
     const schedules = await schedulesOf(this.#deps, id);
     for (const { host, point } of schedules)
-      if (point !== undefined || ended.includes(host))
+      if (point !== undefined || also.includes(host))
         void tellSchedules(this.#deps, host, { domain: id, generation, schedules });
   }
 

@@ -1,4 +1,4 @@
-/** Learns from libvirt's events that guests have started or ended, also across restarts of libvirt. */
+/** Learns from libvirt's events that guests have started, ended or been resumed, also across restarts of libvirt. */
 
 import { once } from "node:events";
 import { connect } from "node:net";

@@ -1,6 +1,7 @@
 /**
- * While a host is down, another one may adopt a VM of which it has a copy, or restore its backup. So after a boot, libvirt's hook holds such a VM
- * back until the daemon has asked the other hosts. The daemon then makes up for the start that the hook has refused.
+ * While a host is down, another one may adopt a VM of which it has a copy, or restore its backup. So after a boot,
+ * libvirt's hook holds such a VM back until the daemon has asked the other hosts. The daemon then makes up for the start
+ * that the hook has refused.
  *
  *     <the folder of defined-marks.ts>/<UUID>.copied    names the next folder, which a boot empties
  *     /run/libvirt/sojourn-starts/<UUID>.allowed        the daemon has asked since the boot

@@ -32,7 +32,7 @@ export class Autostarts {
     this.#againMs = againMs;
   }
 
-  /** Call this for each VM at the daemon's start, and when its record or its copies have changed. Never rejects. */
+  /** Call this for each VM at the daemon's start, and when its record, copies or backups have changed. Never rejects. */
   async look(id: string): Promise<void> {
     const { signal } = this.#stopped;
     await this.#lock.run(id, async () => {

@@ -99,7 +99,8 @@ test("a renamed disk sets the only point aside if `keep` was raised since", asyn
   expect(Object.values(await statesOn(beta, id))).toEqual([2, 1]);
 });
 
-test("a renamed disk sets an old copy aside, although its host learns `keep` only with the first point", async () => {
+/** Beta has the VM's old copy, whose first byte is 1. On alpha it is 2, and the disk has another name. */
+async function renamedAway() {
   const { alpha, beta } = await startHosts();
   const id = await beta.create();
   await beta.write(id, { block: 0, byte: 1 });
@@ -107,9 +108,26 @@ test("a renamed disk sets an old copy aside, although its host learns `keep` onl
   await alpha.write(id, { block: 0, byte: 2 });
   await alpha.service.domains.halt(id);
   await alpha.service.domains.change({ domain: id, renamedVbds: [{ from: "root", to: "system" }] });
-  await alpha.service.replication.protect(id, { host: "beta", name: "beta", everyMs: 60_000, keep: 3 });
+  const protect = (keep: number) =>
+    alpha.service.replication.protect(id, { host: "beta", name: "beta", everyMs: 60_000, keep });
+  return { alpha, beta, id, protect };
+}
+
+test("a renamed disk sets an old copy aside, although its host learns `keep` only with the first point", async () => {
+  const { alpha, beta, id, protect } = await renamedAway();
+  await protect(3);
   await alpha.point(id);
   expect(Object.values(await statesOn(beta, id))).toEqual([2, 1]);
+});
+
+test("without room for that old copy the point is refused, and `--keep 1` leads out", async () => {
+  const { alpha, beta, id, protect } = await renamedAway();
+  beta.parts.room.availableBytes = async () => 0;
+  await protect(3);
+  expect(await alpha.tryPoint(id)).toEqual([expect.stringContaining("--keep 1")]);
+  await protect(1);
+  await expect.poll(() => alpha.tryPoint(id), { timeout: 10_000 }).toEqual([]);
+  expect(Object.values(await statesOn(beta, id))).toEqual([2]);
 });
 
 test("a larger `keep` holds for set-aside points before the next point has arrived", async () => {
