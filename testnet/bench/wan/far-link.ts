@@ -61,9 +61,10 @@ const tapCalls = systemCalls<Calls>((libc) => {
   const withNumber = libc.func("int ioctl(int fd, unsigned long request, unsigned long argument)");
   const poll = libc.func("int poll(void *fds, unsigned long count, int timeout)");
   const readNow = libc.func("long read(int fd, void *target, size_t size)");
+  const polled = Int32Array.of(0, POLLIN);
   return {
     readWaiting: (fd, target) =>
-      poll(Int32Array.of(fd, POLLIN), 1, 0) > 0 ? Number(readNow(fd, target, target.length)) : 0,
+      poll(polled.fill(fd, 0, 1), 1, 0) > 0 ? Number(readNow(fd, target, target.length)) : 0,
     ioctl: (fd, request, argument) =>
       (typeof argument === "number" ? withNumber : withBuffer)(fd, request, argument) as number,
   };
@@ -190,12 +191,18 @@ export function openTap(name: string): number {
 export function carry(from: number, to: number, link: FarLinkOptions): void {
   /** When the link will have sent all frames in the queue. */
   let sentAtMs = 0;
-  const queue: { dueMs: number; frame: Buffer }[] = [];
+  const queue: { dueMs: number; buffer: Buffer; length: number }[] = [];
+  // With a new buffer for each frame, collecting garbage would take a large share of the cores from the hosts.
+  const spare: Buffer[] = [];
   let isWaiting = false;
   const deliver = (): void => {
     isWaiting = false;
     const now = performance.now();
-    while (queue.length > 0 && queue[0]!.dueMs <= now) pass(to, queue.shift()!.frame);
+    while (queue.length > 0 && queue[0]!.dueMs <= now) {
+      const { buffer, length } = queue.shift()!;
+      pass(to, buffer, length);
+      spare.push(buffer);
+    }
     schedule();
   };
   const schedule = (): void => {
@@ -203,7 +210,7 @@ export function carry(from: number, to: number, link: FarLinkOptions): void {
     isWaiting = true;
     setTimeout(deliver, Math.max(0, queue[0]!.dueMs - performance.now()));
   };
-  const room = Buffer.alloc(FRAME_BYTES_MAX);
+  let room: Buffer = Buffer.allocUnsafeSlow(FRAME_BYTES_MAX);
   const admit = (length: number): void => {
     const { bitsPerSecond, roundTripMs, lossShare = 0, queueMs = QUEUE_MS } = link;
     const bytesPerMs = bitsPerSecond / 8 / 1000;
@@ -211,7 +218,8 @@ export function carry(from: number, to: number, link: FarLinkOptions): void {
     if (sentAtMs - now > queueMs || Math.random() < lossShare) return;
     sentAtMs = Math.max(sentAtMs, now - CATCH_UP_MS) + length / bytesPerMs;
     const arrivesAtMs = Math.max(sentAtMs, now) + roundTripMs / 2;
-    queue.push({ dueMs: arrivesAtMs, frame: Buffer.from(room.subarray(0, length)) });
+    queue.push({ dueMs: arrivesAtMs, buffer: room, length });
+    room = spare.pop() ?? Buffer.allocUnsafeSlow(FRAME_BYTES_MAX);
   };
   const next = (): void =>
     read(from, room, 0, room.length, null, (error, length) => {
@@ -229,9 +237,9 @@ export function carry(from: number, to: number, link: FarLinkOptions): void {
   next();
 }
 
-function pass(tap: number, frame: Buffer): void {
+function pass(tap: number, buffer: Buffer, length: number): void {
   try {
-    writeSync(tap, frame);
+    writeSync(tap, buffer, 0, length);
   } catch {
     // The other card is down, so the frame is lost, as on any network.
   }
