@@ -46,6 +46,11 @@ export class Semaphore {
     this.#free = atOnce;
   }
 
+  /** True if further work would have to wait. */
+  get isFull(): boolean {
+    return this.#free === 0;
+  }
+
   async run<T>(work: () => Promise<T>): Promise<T> {
     if (this.#free > 0) this.#free -= 1;
     else await new Promise<void>((begin) => this.#waiting.push(begin));

@@ -163,6 +163,10 @@ export class Libp2pConnection implements Connection {
     return this.#pipeline?.linkLimit.bytesPerSecond;
   }
 
+  isIdle(): boolean {
+    return tcpInfo(this.#socket)?.unsentBytes === 0;
+  }
+
   bytesSent(): number {
     return this.#socket.bytesWritten + (this.#pipeline?.tls.bytesSent ?? 0);
   }

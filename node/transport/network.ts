@@ -100,6 +100,8 @@ export interface Connection {
   pace(): Pace | undefined;
   /** Returns the link's bytes per second, if the link has lately held this host's data back. Only a pipeline knows that. */
   linkLimit?(): number | undefined;
+  /** True if the kernel has sent all that it was given, so that the link waits for this host. */
+  isIdle?(): boolean;
   /** Bytes written to the socket, including handshake and framing. Still readable after the connection ends. */
   bytesSent(): number;
   bytesReceived(): number;

@@ -33,6 +33,7 @@ const SEGMENT_BYTES_OFFSET = 16;
 const UNACKED_SEGMENTS_OFFSET = 24;
 const RTT_OFFSET = 68;
 const BYTES_ACKED_OFFSET = 120;
+const UNSENT_OFFSET = 144;
 const MIN_RTT_OFFSET = 148;
 const DELIVERY_RATE_OFFSET = 160;
 const BUSY_TIME_OFFSET = 168;
@@ -68,6 +69,8 @@ export type TcpInfo = {
   rttUs: number;
   /** Sent, and not acknowledged yet. */
   inFlightBytes: number;
+  /** In the kernel, and not sent yet. */
+  unsentBytes: number;
   bytesAcked: number;
   /** How often in a row the kernel has sent data again because no answer came. Each time it waits twice as long. */
   timeouts: number;
@@ -102,6 +105,7 @@ export function tcpInfo(socket: Socket): TcpInfo | undefined {
     minRttUs: info.readUInt32LE(MIN_RTT_OFFSET) + restUs,
     rttUs: info.readUInt32LE(RTT_OFFSET) + restUs,
     inFlightBytes: info.readUInt32LE(UNACKED_SEGMENTS_OFFSET) * info.readUInt32LE(SEGMENT_BYTES_OFFSET),
+    unsentBytes: info.readUInt32LE(UNSENT_OFFSET),
     bytesAcked: Number(info.readBigUInt64LE(BYTES_ACKED_OFFSET)),
     timeouts: info[TIMEOUTS_OFFSET]!,
     isRateAtLeast: (info[FLAGS_OFFSET]! & DELIVERY_RATE_APP_LIMITED) !== 0,

@@ -28,7 +28,7 @@ export class LinkLimit {
     this.#socket = socket;
   }
 
-  /** The link's rate, if the link has lately been the limit. */
+  /** What the link has carried, if it has lately been the limit. */
   get bytesPerSecond(): number | undefined {
     const full = this.#full;
     return full !== undefined && performance.now() - full.atMs < VALID_MS ? full.bytesPerSecond : undefined;
@@ -41,26 +41,26 @@ export class LinkLimit {
     if (info === undefined) return;
     const now = { ...info, atMs, waitedMs };
     this.#last = now;
+    // A link to another site always counts as the limit. Its queues are so long that the sender need not wait for the socket.
     const isBeyondSite = isFar(info) || wayOf(this.#socket).way.kind === "relayed";
     if (last === undefined) {
-      // A link to another site is usually the limit.
       if (isBeyondSite) this.#full = { atMs, bytesPerSecond: 0 };
       return;
     }
     const bytesPerSecond = ((now.bytesAcked - last.bytesAcked) * 1000) / (atMs - last.atMs);
-    if (wasFull(last, now, { isBeyondSite })) this.#full = { atMs, bytesPerSecond };
+    if (isBeyondSite || wasFull(last, now)) this.#full = { atMs, bytesPerSecond };
     const unsentBytes = Math.min(UNSENT.bytesMax, Math.floor((bytesPerSecond * UNSENT.ms) / 1000));
     setUnsentMax(this.#socket, Math.max(UNSENT_BYTES_MAX, unsentBytes));
   }
 }
 
 /**
- * Whether the link was the limit between two looks. Within a site, a closed window means a busy receiver, which
- * compression would only slow. Beyond it, the window may also be that of a relay or a tunnel.
+ * Whether a link within a site was the limit between two looks. A closed window means a busy receiver, which compression
+ * would only slow.
  */
-export function wasFull(from: Totals, to: Totals, { isBeyondSite }: { isBeyondSite: boolean }): boolean {
+export function wasFull(from: Totals, to: Totals): boolean {
   const grown = (name: keyof Totals): number => (to[name] ?? 0) - (from[name] ?? 0);
-  const heldMs = isBeyondSite ? 0 : grown("heldByPeerMs");
+  const heldMs = grown("heldByPeerMs");
   const busyMs = grown(to.busyMs === undefined ? "atMs" : "busyMs");
   return (
     grown("waitedMs") - heldMs >= grown("atMs") * FULL.waiting && busyMs - heldMs >= grown("atMs") * FULL.busy

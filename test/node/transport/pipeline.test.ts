@@ -12,9 +12,10 @@ import { watchForStall } from "../../../node/data/transfer/stall-watch.ts";
 import type { Libp2pNetworkOptions } from "../../../node/transport/libp2p-network.ts";
 import type { Channel } from "../../../node/transport/network.ts";
 import { WINDOW_BYTES } from "../../../node/transport/pipeline/flow.ts";
-import { wasFull } from "../../../node/transport/pipeline/link-limit.ts";
+import { LinkLimit, wasFull } from "../../../node/transport/pipeline/link-limit.ts";
 import { encodeHeader, KIND, Pipeline } from "../../../node/transport/pipeline/pipeline.ts";
 import { PoolTls } from "../../../node/transport/pipeline/pool-tls.ts";
+import { setRoundTripBeyond } from "../../../node/transport/socket-options.ts";
 import { makeCredentials } from "../../../node/transport/tls-certificate.ts";
 import { recycle, takeBuffer } from "../../../storage/blocks/bulk-buffers.ts";
 import { linuxCalls } from "../../../storage/files/linux.ts";
@@ -210,12 +211,41 @@ test.each([
 });
 
 test.each([
-  ["the sender waits for it", { waitedMs: 35, busyMs: 40 }, false, true],
-  ["the sender seldom waits", { waitedMs: 5, busyMs: 40 }, false, false],
-  ["only the event loop was late", { waitedMs: 35, busyMs: 8 }, false, false],
-  ["a near receiver is busy", { waitedMs: 35, busyMs: 40, heldByPeerMs: 30 }, false, false],
-  ["a relay holds the data back", { waitedMs: 35, busyMs: 40, heldByPeerMs: 30 }, true, true],
-])("whether the link is the limit if %s", (_when, totals, isBeyondSite, isFull) => {
+  ["the sender waits for it", { waitedMs: 35, busyMs: 40 }, true],
+  ["the sender seldom waits", { waitedMs: 5, busyMs: 40 }, false],
+  ["only the event loop was late", { waitedMs: 35, busyMs: 8 }, false],
+  ["a near receiver is busy", { waitedMs: 35, busyMs: 40, heldByPeerMs: 30 }, false],
+])("whether the link is the limit if %s", (_when, totals, isFull) => {
   const from = { atMs: 0, bytesAcked: 0, waitedMs: 0, busyMs: 0, heldByPeerMs: 0 };
-  expect(wasFull(from, { ...from, atMs: 40, ...totals }, { isBeyondSite })).toBe(isFull);
+  expect(wasFull(from, { ...from, atMs: 40, ...totals })).toBe(isFull);
+});
+
+test.each([
+  ["another site", 20, true],
+  ["the same site", 0, false],
+])(
+  "a link to %s, for which the sender never waits, stays the limit: %s",
+  async (_where, roundTripMs, isLimit) => {
+    const [socket] = await socketPair();
+    setRoundTripBeyond(socket, roundTripMs);
+    vi.useFakeTimers({ toFake: ["performance"] });
+    onTestFinished(() => void vi.useRealTimers());
+    const limit = new LinkLimit(socket);
+    for (let second = 0; second < 5; second++) {
+      vi.advanceTimersByTime(1000);
+      limit.look(0);
+    }
+    expect(limit.bytesPerSecond !== undefined).toBe(isLimit);
+  },
+);
+
+test("a connection is idle until the kernel holds data back", async () => {
+  const { relay, connection, here } = await linked();
+  await expect.poll(() => connection.isIdle?.()).toBe(true);
+  relay.freeze();
+  const send = async () => {
+    for (;;) await here.send([randomBytes(MIB)]);
+  };
+  send().catch(() => undefined);
+  await expect.poll(() => connection.isIdle?.()).toBe(false);
 });

@@ -13,7 +13,6 @@ import { wordsOf } from "../../../errors/peer-words.ts";
 import type { Connection, Pace } from "../../../transport/network.ts";
 import { codec } from "../../transfer/codec.ts";
 import { BulkConnection } from "../../transfer/connection.ts";
-import { framesAhead } from "../../transfer/packing/level.ts";
 import { wait } from "../../transfer/stall-watch.ts";
 import { Session } from "../session.ts";
 import { ConnectionRenewal } from "./connection-renewal.ts";
@@ -54,7 +53,7 @@ export class DestinationLink {
 
   /** How fast data reaches the destination; undefined if that is not known. */
   get pace(): Pace | undefined {
-    return this.#connection?.pace();
+    return this.#run.packer.paceOf(this.#connection?.pace());
   }
 
   /** Whether the link was last found to be so fast that several frames are prepared at once. */
@@ -159,7 +158,7 @@ export class DestinationLink {
           decoder: codec.decodeDestination(),
           vbdSizesBytes: context.domain.vbds.map(({ sizeBytes }) => sizeBytes),
           limiter: this.#run.limiter,
-          aheadMax: () => (this.#aheadMax = framesAhead(connection, this.#run.limiter)),
+          aheadMax: () => (this.#aheadMax = packer.framesAhead(connection)),
           pack: (frame, options) => packer.pack(frame, connection, options),
         },
       );

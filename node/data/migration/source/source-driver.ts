@@ -172,7 +172,7 @@ export class SourceDriver {
       elapsedMs: this.meter.elapsedMs,
       diskBytes: this.meter.remainingBytes(state),
       memoryBytes: domain.memoryBytes,
-      linkBytesPerSecond: this.#link.pace?.bytesPerSecond,
+      linkBytesPerSecond: this.#link.connection?.pace()?.bytesPerSecond,
     });
     this.#limiter.plan(plan.bytesPerSecond);
     this.#writeSlowdown = this.rounds.isDirect ? 0 : plan.writeSlowdown;

@@ -4,7 +4,7 @@ import { coreSlowness } from "../../../system/core-speed.ts";
 import type { Connection } from "../../../transport/network.ts";
 import type { RateLimiter } from "../rate-limiter.ts";
 import { isSlow } from "../slow-link.ts";
-import { PACKING_THREADS } from "./zstd.ts";
+import { areThreadsBusy, PACKING_THREADS } from "./zstd.ts";
 
 /** Levels of zstd, the strongest first. `bytesPerSecond`: how much of an operating system's image one core compresses. */
 const LEVELS = [
@@ -26,7 +26,7 @@ const GAIN = 3;
  */
 const CORES = { min: 0.2, spareShare: 0.7, max: 0.5 } as const;
 
-export type Link = Pick<Connection, "pace" | "linkLimit" | "hasPipeline">;
+export type Link = Pick<Connection, "pace" | "linkLimit" | "isIdle" | "hasPipeline">;
 type Limiter = Pick<RateLimiter, "bytesPerSecond">;
 
 /** Returns the bytes per second of a thin link, on which the size of the data matters most; undefined for another link. */
@@ -55,12 +55,19 @@ export function levelFor(
 ): number | undefined {
   const thinRate = thinRateOf(link, limiter, slowness);
   if (thinRate === undefined) {
+    if (isWaitingForThreads(link, limiter)) return undefined;
     const limit = Math.min(link.linkLimit?.() ?? Infinity, limiter.bytesPerSecond) * slowness;
     return limit <= PACKING_THREADS * FASTEST.bytesPerSecond * LINK_SHARE_MAX ? FASTEST.level : undefined;
   }
   const cores = Math.min(CORES.max, Math.max(CORES.min, spareCores * CORES.spareShare));
   const fit = LEVELS.find(({ bytesPerSecond }) => GAIN * thinRate * slowness <= cores * bytesPerSecond);
   return (fit ?? FASTEST).level;
+}
+
+/** True if the link has nothing to carry, and no thread is free. An operator's limit leaves it idle on purpose. */
+function isWaitingForThreads(link: Link, limiter: Limiter): boolean {
+  if (!areThreadsBusy() || link.isIdle?.() !== true) return false;
+  return (link.pace()?.bytesPerSecond ?? Infinity) < limiter.bytesPerSecond;
 }
 
 /** Returns how many milliseconds a free core needs to compress this many bytes. */

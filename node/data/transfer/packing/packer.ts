@@ -11,9 +11,10 @@ import type { Clock } from "../../../system/clock.ts";
 import { coreSlowness } from "../../../system/core-speed.ts";
 import type { SpareCores } from "../../../system/spare-cores.ts";
 import { sizeOf } from "../../../transport/framing.ts";
+import type { Pace } from "../../../transport/network.ts";
 import type { RateLimiter } from "../rate-limiter.ts";
 import { isSlow } from "../slow-link.ts";
-import { FASTEST_LEVEL, type Link, levelFor, millisecondsOf, thinRateOf } from "./level.ts";
+import { framesAhead, type Link, levelFor, millisecondsOf, thinRateOf } from "./level.ts";
 import { HAS_ZSTD, isCompressible, pack } from "./zstd.ts";
 import { hasMemoryForLong, type PackingSettings, type PackingStream } from "./zstd-stream.ts";
 
@@ -55,14 +56,9 @@ const CHANGES_BYTES_MIN = 256;
 
 /**
  * While a link waits for compression, the kernel measures the compression, and the link would seem thin for ever. So if
- * that takes `share` of a period, the link does not count as thin for `pauseMs`.
+ * that takes `share` of a period, the link is assumed to be `factor` times as fast for `validMs`.
  */
-const OUTRUN = { periodMs: 250, share: 0.65, pauseMs: 3_000 } as const;
-/**
- * Such a link first gets a few frames uncompressed, so that the kernel can measure it. Only long ones: a frozen guest does not
- * wait for these. And only those that the link carries within `ms`.
- */
-const PROBES = { count: 4, bytesMin: 512 << 10, ms: 250 } as const;
+const OUTRUN = { periodMs: 250, share: 0.65, factor: 4, validMs: 3_000 } as const;
 
 export type PackerDeps = {
   clock: Clock;
@@ -84,7 +80,6 @@ export class Packer {
   #hasLastShrunk = false;
   #period = { sinceMs: Number.NEGATIVE_INFINITY, busyMs: 0 };
   #outrunUntilMs = Number.NEGATIVE_INFINITY;
-  #probesLeft = 0;
 
   constructor(deps: PackerDeps) {
     this.#deps = deps;
@@ -101,6 +96,20 @@ export class Packer {
     this.#mayBeLong = abilities.includes("zstd-long" satisfies Ability) && hasMemoryForLong(freeBytes);
   }
 
+  /** Returns the speed to plan with: the measured one, unless the link has lately waited for compression. */
+  paceOf(measured: Pace | undefined): Pace | undefined {
+    const { clock, limiter } = this.#deps;
+    if (measured === undefined || clock.nowMs() >= this.#outrunUntilMs) return measured;
+    const { bytesPerSecond } = measured;
+    if (!isSlow({ bytesPerSecond }, limiter, this.#coreSlowness)) return measured;
+    return { ...measured, bytesPerSecond: bytesPerSecond * OUTRUN.factor, isAssumed: true };
+  }
+
+  /** Returns how many frames a sender should read and compress ahead of the one that it sends. */
+  framesAhead(link: Link): number {
+    return framesAhead(withPace(link, this.paceOf(link.pace())), this.#deps.limiter);
+  }
+
   /**
    * Returns what to send on `link` instead of `frame`. If that is another frame, recycles the buffers of this one. With a
    * `stream`, the frames have to be sent in the order of the calls, because each may refer to those before it.
@@ -111,17 +120,14 @@ export class Packer {
     const sizeBytes = sizeOf(frame);
     const bytesMin = hasChanges ? CHANGES_BYTES_MIN : FRAME_BYTES_MIN;
     if (!this.#isUnderstood || sizeBytes < bytesMin || sizeBytes > FRAME_BODY_SIZE_MAX) return frame;
-    const pace = link.pace();
-    const measured = { pace: () => pace, linkLimit: () => link.linkLimit?.() };
+    const measured = link.pace();
+    const pace = this.paceOf(measured);
+    const judged = withPace(link, pace);
     if (sizeBytes < FRAME_BYTES_MIN && !isSlow(pace, limiter, slowness)) return frame;
     const beganMs = clock.nowMs();
-    const isOutrun = beganMs < this.#outrunUntilMs;
-    const chosen = levelFor(measured, limiter, { spareCores: cores.count, slowness });
-    if (chosen === undefined) return frame;
-    const level = isOutrun ? FASTEST_LEVEL : chosen;
-    const thinRate = thinRateOf(measured, limiter, slowness);
-    if (isOutrun && thinRate !== undefined && this.#isProbe(sizeBytes, thinRate)) return frame;
-    const isThin = !isOutrun && thinRate !== undefined;
+    const level = levelFor(judged, limiter, { spareCores: cores.count, slowness });
+    if (level === undefined) return frame;
+    const isThin = thinRateOf(judged, limiter, slowness) !== undefined;
     const inStream = isThin && this.#areStreamsUnderstood ? stream : undefined;
     const isLong = this.#mayBeLong && isSlow(pace, limiter, slowness);
     const packed = await (inStream === undefined
@@ -129,7 +135,8 @@ export class Packer {
       : this.#inStream(frame, inStream, { level, isLong }));
     if (packed === undefined) return frame;
     cores.used(millisecondsOf(sizeBytes, level) * slowness);
-    if (isThin && pace?.isAtLeast && pace.bytesPerSecond < limiter.bytesPerSecond) this.#waitedSince(beganMs);
+    if (isThin && measured?.isAtLeast && measured.bytesPerSecond < limiter.bytesPerSecond)
+      this.#waitedSince(beganMs);
     frame.forEach(recycle);
     return packed;
   }
@@ -158,23 +165,20 @@ export class Packer {
     return codec.encode(await stream.pack(bytes, settings))[0];
   }
 
-  #isProbe(sizeBytes: number, bytesPerSecond: number): boolean {
-    const isFit = sizeBytes >= PROBES.bytesMin && sizeBytes <= (bytesPerSecond * PROBES.ms) / 1000;
-    return isFit && this.#probesLeft-- > 0;
-  }
-
   /** Notes that a link which was not kept busy has waited for a frame's compression. */
   #waitedSince(beganMs: number): void {
     const nowMs = this.#deps.clock.nowMs();
     const period = this.#period;
     period.busyMs += nowMs - beganMs;
     if (nowMs - period.sinceMs < OUTRUN.periodMs) return;
-    if (period.busyMs >= (nowMs - period.sinceMs) * OUTRUN.share) {
-      this.#outrunUntilMs = nowMs + OUTRUN.pauseMs;
-      this.#probesLeft = PROBES.count;
-    }
+    if (period.busyMs >= (nowMs - period.sinceMs) * OUTRUN.share)
+      this.#outrunUntilMs = nowMs + OUTRUN.validMs;
     this.#period = { sinceMs: nowMs, busyMs: 0 };
   }
+}
+
+function withPace(link: Link, pace: Pace | undefined): Link {
+  return { pace: () => pace, linkLimit: () => link.linkLimit?.(), isIdle: () => link.isIdle?.() === true };
 }
 
 function longestOf(frame: Frame): Uint8Array {

@@ -120,6 +120,10 @@ function optionsOf(level: number, sizeBytes: number): zlib.ZstdOptions {
 
 const threads = new Semaphore(PACKING_THREADS);
 
+export function areThreadsBusy(): boolean {
+  return threads.isFull;
+}
+
 export function onThread<T>(work: () => Promise<T>): Promise<T> {
   return threads.run(work);
 }

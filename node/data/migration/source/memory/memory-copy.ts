@@ -14,7 +14,7 @@ import type { HopReport, Progress } from "../../../../contract/api.ts";
 import type { OutgoingMemory } from "../../../../hypervisors/hypervisor.ts";
 import type { Connection } from "../../../../transport/network.ts";
 import type { MemoryFile } from "../../../domains/copies/kept-memory.ts";
-import { framesAhead, type Link } from "../../../transfer/packing/level.ts";
+import type { Link } from "../../../transfer/packing/level.ts";
 import { hasMemoryForLong } from "../../../transfer/packing/zstd-stream.ts";
 import { hasProvedFast, isFasterThanTagging, isSlow, paceFrom } from "../../../transfer/slow-link.ts";
 import { wait } from "../../../transfer/stall-watch.ts";
@@ -333,7 +333,7 @@ export class MemoryCopy {
     const { session } = this.#link;
     const stream = this.#stream;
     if (session === undefined || stream === undefined) return undefined;
-    const { context, limiter, machine, packer, stopping } = this.#run;
+    const { context, machine, packer, stopping } = this.#run;
     const { migration } = context;
     try {
       // Send the keys in each session, because an earlier one may have lost them.
@@ -355,7 +355,8 @@ export class MemoryCopy {
       });
       // Also use the speed of the disk's connection: it takes the same route, and has been measured for longer.
       const way: Link = {
-        pace: () => paceFrom(dialled.pace(), this.#link.pace),
+        pace: () => paceFrom(dialled.pace(), this.#link.connection?.pace()),
+        isIdle: () => dialled.isIdle?.() === true,
         linkLimit: () => dialled.linkLimit?.() ?? this.#link.connection?.linkLimit?.(),
         hasPipeline: dialled.hasPipeline === true,
       };
@@ -365,7 +366,7 @@ export class MemoryCopy {
         pack: (frame, options) =>
           packer.pack(frame, way, options).finally(() => this.#run.deps.faults.point("memory-sending")),
         onPacked: (frameBytes, end) => stream.gauge.sent(frameBytes, end),
-        aheadMax: () => framesAhead(way, limiter),
+        aheadMax: () => packer.framesAhead(way),
       });
     } catch (error) {
       // A session cannot go on without its memory stream. End the session; the next one tries again.
@@ -538,10 +539,10 @@ export class MemoryCopy {
 
   /** Returns the function that says for one stream whether to cache pages and to send their changes. */
   #choiceOfChanges({ sendsChanges = false }: OutgoingMemory): (resentBytes: number) => boolean {
-    const { limiter, deps } = this.#run;
+    const { limiter, packer, deps } = this.#run;
     const choice = new ChangesChoice({
       hypervisorCompares: sendsChanges,
-      pace: () => paceFrom(this.#connection?.pace(), this.#link.pace),
+      pace: () => packer.paceOf(paceFrom(this.#connection?.pace(), this.#link.connection?.pace())),
       limiter,
       takenPerSecond: () => this.#stream?.gauge.bytesIn(1000) ?? Number.POSITIVE_INFINITY,
       isPauseTooLong: () => (this.#stream?.judge.progress()?.pauseMs ?? 0) > this.#rules.goalMs,

@@ -5,6 +5,7 @@ import { decode } from "../../../../../node/data/migration/session.ts";
 import { codec } from "../../../../../node/data/transfer/codec.ts";
 import { framesAhead, levelFor } from "../../../../../node/data/transfer/packing/level.ts";
 import { Packer, presentAbilities } from "../../../../../node/data/transfer/packing/packer.ts";
+import { PACKING_THREADS } from "../../../../../node/data/transfer/packing/zstd.ts";
 import { PackingStream, UnpackingStream } from "../../../../../node/data/transfer/packing/zstd-stream.ts";
 import { RateLimiter } from "../../../../../node/data/transfer/rate-limiter.ts";
 import { isSlow, paceFrom } from "../../../../../node/data/transfer/slow-link.ts";
@@ -194,40 +195,53 @@ it("the buffer of a compressed frame is used again, and its blocks arrive aligne
 });
 
 it.each([
-  {
-    how: "waits, and has long frames",
-    isAtLeast: true,
-    bytes: 1 << 20,
-    after: [...Array(4).fill("memory"), "packed"],
-  },
-  { how: "waits, and has short frames", isAtLeast: true, bytes: 1 << 17, after: Array(5).fill("packed") },
-  { how: "is busy", isAtLeast: false, bytes: 1 << 20, after: Array(5).fill("packed-next") },
-])(
-  "a link that seems thin is measured again only if it waits for compression: it $how",
-  async ({ isAtLeast, bytes, after }) => {
-    let ms = 0;
-    const ticking = { nowMs: () => ms, wallMs: () => 0 };
-    const cores = new SpareCores(clock, async () => undefined);
-    const packer = new Packer({
-      clock: ticking,
-      cores,
-      limiter: new RateLimiter(clock, []),
-      coreSlowness: 1,
-      codec,
-    });
-    packer.peerHas(["zstd", "zstd-stream"]);
-    const stream = new PackingStream();
-    const link = { pace: () => ({ bytesPerSecond: 100 * MBIT, isAtLeast }) };
-    const types: unknown[] = [];
-    for (let frame = 0; frame < 11; frame++) {
-      const packing = packer.pack(memory(Buffer.alloc(bytes)), link, { stream });
-      ms += 50;
-      types.push(codec.decodeSource().decode(Buffer.concat(await packing))?.type);
-    }
-    stream.close();
-    expect(types).toEqual([...Array(6).fill("packed-next"), ...after]);
-  },
-);
+  { how: "waits for compression", mbit: 100, isAtLeast: true, after: "packed", isThin: false },
+  { how: "waits, but is far too thin", mbit: 20, isAtLeast: true, after: "packed-next", isThin: true },
+  { how: "is busy", mbit: 100, isAtLeast: false, after: "packed-next", isThin: true },
+])("a link of $mbit Mbit/s that $how counts as thin: $isThin", async ({ mbit, isAtLeast, after, isThin }) => {
+  let ms = 0;
+  const ticking = { nowMs: () => ms, wallMs: () => 0 };
+  const cores = new SpareCores(clock, async () => undefined);
+  const packer = new Packer({
+    clock: ticking,
+    cores,
+    limiter: new RateLimiter(clock, []),
+    coreSlowness: 1,
+    codec,
+  });
+  packer.peerHas(["zstd", "zstd-stream"]);
+  const stream = new PackingStream();
+  const link = { pace: () => ({ bytesPerSecond: mbit * MBIT, isAtLeast }), linkLimit: () => mbit * MBIT };
+  const types: unknown[] = [];
+  for (let frame = 0; frame < 8; frame++) {
+    const packing = packer.pack(memory(Buffer.alloc(1 << 17)), link, { stream });
+    ms += 50;
+    types.push(codec.decodeSource().decode(Buffer.concat(await packing))?.type);
+  }
+  stream.close();
+  expect(types).toEqual([...Array(6).fill("packed-next"), after, after]);
+  expect(isSlow(packer.paceOf(link.pace()), UNLIMITED, 1)).toBe(isThin);
+  expect(packer.paceOf(link.pace())?.bytesPerSecond).toBe(mbit * MBIT * (isAtLeast ? 4 : 1));
+  ms += 3_000;
+  expect(packer.paceOf(link.pace())).toEqual(link.pace());
+});
+
+it.each([
+  { how: "an idle link", mbit: 1000, isIdle: true, limitMbit: undefined, last: "memory" },
+  { how: "a busy link", mbit: 1000, isIdle: false, limitMbit: undefined, last: "packed" },
+  { how: "a link with a limit", mbit: 1000, isIdle: true, limitMbit: 400, last: "packed" },
+  { how: "a thin link", mbit: 100, isIdle: true, limitMbit: undefined, last: "packed" },
+])("while all threads compress, $how gets $last", async ({ mbit, isIdle, limitMbit, last }) => {
+  const packer = packerOf(limitMbit === undefined ? {} : { bytesPerSecond: limitMbit * MBIT });
+  const link = { ...fullLink(mbit), isIdle: () => isIdle };
+  const packing = Array.from({ length: PACKING_THREADS + 1 }, () =>
+    packer.pack(memory(Buffer.alloc(1 << 17)), link),
+  );
+  const types = (await Promise.all(packing)).map(
+    (frame) => codec.decodeSource().decode(Buffer.concat(frame))?.type,
+  );
+  expect(types).toEqual([...Array(PACKING_THREADS).fill("packed"), last]);
+});
 
 it("a frame that was compressed twice is refused", async () => {
   const inner = Buffer.concat(codec.encode({ type: "packed", sizeBytes: 1000, data: Buffer.alloc(900) })[0]!);

@@ -7,10 +7,13 @@ import { expect, it } from "vitest";
 import type { DestinationLink } from "../../../../../../node/data/migration/source/destination-link.ts";
 import { MemoryCopy } from "../../../../../../node/data/migration/source/memory/memory-copy.ts";
 import type { SourceRun } from "../../../../../../node/data/migration/source/source-deps.ts";
+import { codec } from "../../../../../../node/data/transfer/codec.ts";
+import { Packer } from "../../../../../../node/data/transfer/packing/packer.ts";
 import { RateLimiter } from "../../../../../../node/data/transfer/rate-limiter.ts";
+import { SpareCores } from "../../../../../../node/system/spare-cores.ts";
 import type { Channel } from "../../../../../../node/transport/network.ts";
 import { MEMORY_PROTOCOL } from "../../../../../../protocol/limits.ts";
-import { type Frame, SPARSE } from "../../../../../../protocol/wire.ts";
+import { SPARSE } from "../../../../../../protocol/wire.ts";
 import { MemoryHub } from "../../../../transport/memory-network.ts";
 
 const FAST = 2e9;
@@ -84,16 +87,18 @@ it("memory has a sparse checksum", async () => {
     onPass: () => undefined,
     cancel: async () => undefined,
   };
+  const clock = { nowMs: () => 0, wallMs: () => 0 };
+  const limiter = new RateLimiter(clock, []);
   const run = {
     context: { migration: "m1", domain: { id: "d1", memoryBytes: 10_000 } },
-    limiter: new RateLimiter({ nowMs: () => 0, wallMs: () => 0 }, []),
+    limiter,
     machine: { later: (work: () => Promise<void>) => void work() },
     meter: { memorySent: () => undefined },
     options: { address: async () => there.addresses()[0]!, freezeTimeoutMs: 10_000 },
-    packer: { pack: async (frame: Frame) => frame },
+    packer: new Packer({ clock, cores: new SpareCores(clock, async () => undefined), limiter, codec }),
     deps: {
       attachment: { expectFreeze: async () => undefined },
-      clock: { nowMs: () => 0 },
+      clock,
       faults: { point: async () => undefined },
       hypervisor: { migrateOut: async () => source },
       keptMemory: { forget: async () => undefined },
