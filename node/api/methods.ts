@@ -6,7 +6,6 @@
 import type { ApiHandlers } from "../contract/api.ts";
 import { afterBackupHandler } from "./backups/after-backup.ts";
 import { backupHandlers } from "./backups/backup-methods.ts";
-import { BackupPlaces } from "./backups/backup-places.ts";
 import { BackupRuns } from "./backups/backup-runs.ts";
 import { folderBackupHandlers } from "./backups/folder-backups.ts";
 import { type LastBackups, lastBackupHandlers } from "./backups/last-backups.ts";
@@ -73,7 +72,7 @@ export function apiHandlers(deps: ApiDeps, backups: LastBackups): ApiHandlers {
     ...withReplicas,
     ...status,
   });
-  const places = new BackupPlaces(deps);
+  const { places } = backups;
   const steps = { ...backupHandlers(deps), ...withBackups, "after-backup": afterBackupHandler(deps, places) };
   const runs = new BackupRuns(deps, places, steps);
   deps.runWhileUp(runs);

@@ -33,7 +33,7 @@ export function formatLastBackup({
   const failed = failure && `FAILED since, on ${failure.hostName}: ${failure.reason}`;
   return [
     good,
-    isMissing && "its folder is MISSING: deleted, or not mounted",
+    isMissing && "it is MISSING: deleted, or not mounted",
     isOverdue && "the next one is OVERDUE",
     failed,
   ]

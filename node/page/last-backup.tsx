@@ -34,7 +34,7 @@ export function BackupFacts({ domain: { backup, backupSchedule } }: { domain: Do
       <dt>Last backup</dt>
       <dd>
         {last === undefined ? "never" : `${span(ageSeconds)} old, made on ${last.hostName}`}
-        {isMissing && <span class="warn">; its folder was deleted, or is not mounted</span>}
+        {isMissing && <span class="warn">; it was deleted, or is not mounted</span>}
         {isOverdue && <span class="warn">; the next one is overdue</span>}
         {failure && (
           <span class="warn">

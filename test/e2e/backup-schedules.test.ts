@@ -1,7 +1,7 @@
 /** Tests scheduled backups and their older states with real daemons, and the examples of the manual. Each test goes on from the one before. */
 
 import { execFile, execFileSync } from "node:child_process";
-import { existsSync, mkdirSync, readFileSync, renameSync, rmSync, writeFileSync } from "node:fs";
+import { existsSync, mkdirSync, readdirSync, readFileSync, renameSync, rmSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
 import { promisify } from "node:util";
 import { afterAll, beforeAll, expect, test } from "vitest";
@@ -104,19 +104,25 @@ test("a schedule needs an allowed folder, and only its named options change", as
   expect((await sojourn(alpha, "backup", "web", "--at", "2:00")).stderr).toContain("whole days");
 });
 
-test("every host says that the last backup's folder is missing, until it is back", async () => {
-  renameSync(join(top, "web"), join(top, "away"));
-  await until("the news", async () => (await beta.call("status", {})).backups?.[0]?.isMissing);
-  for (const host of [alpha, beta]) {
-    expect((await sojourn(host, "list")).stdout).toMatch(/ago, MISSING/);
-    expect((await sojourn(host, "status")).stdout).toContain("its folder is MISSING");
-  }
-  // 0.6.0 would not read a list with this field.
-  expect(readFileSync(join(alpha.dataDir, "last-backups.json"), "utf8")).not.toContain("looked");
-  renameSync(join(top, "away"), join(top, "web"));
-  await until("the news", async () => !(await show(beta)).backup!.isMissing);
-  expect((await sojourn(alpha, "list")).stdout).not.toContain("MISSING");
-});
+test.each(["folder", "image"])(
+  "every host says that the last backup is missing, until its %s is back",
+  async (part) => {
+    const image = readdirSync(join(top, "web")).find((name) => name.endsWith(".raw"))!;
+    const path = join(top, "web", part === "image" ? image : "");
+    renameSync(path, join(top, "away"));
+    await until("the news", async () => (await beta.call("status", {})).backups?.[0]?.isMissing);
+    for (const host of [alpha, beta]) {
+      expect((await sojourn(host, "list")).stdout).toMatch(/ago, MISSING/);
+      expect((await sojourn(host, "status")).stdout).toContain("it is MISSING");
+      expect(await host.call("backups", { domain: "web" })).toEqual([]);
+    }
+    // 0.6.0 would not read a list with this field.
+    expect(readFileSync(join(alpha.dataDir, "last-backups.json"), "utf8")).not.toContain("looked");
+    renameSync(join(top, "away"), path);
+    await until("the news", async () => !(await show(beta)).backup!.isMissing);
+    expect((await sojourn(alpha, "list")).stdout).not.toContain("MISSING");
+  },
+);
 
 test("the schedule follows its VM, waits for that host's permission, and then reads only the changes", async () => {
   await alpha.call("migrate", { domain: "web", to: "beta" });

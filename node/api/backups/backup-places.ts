@@ -26,7 +26,13 @@ const Permissions = z.object({
 });
 
 const Listings = z.array(
-  z.object({ domain: z.string(), folder: z.string(), states: FolderStates, continues: z.array(z.string()) }),
+  z.object({
+    domain: z.string(),
+    folder: z.string(),
+    states: FolderStates,
+    images: z.array(z.string()).default([]),
+    continues: z.array(z.string()),
+  }),
 );
 
 export type AllowedFolder = z.infer<typeof Permissions>["folders"][number];
@@ -82,7 +88,7 @@ export class BackupPlaces {
   }
 
   /** Call this after each good backup into a folder. */
-  async note(domain: string, folder: string, { states, former, mount }: FolderFacts): Promise<void> {
+  async note(domain: string, folder: string, { states, images, former, mount }: FolderFacts): Promise<void> {
     const permitted = this.permissionFor(folder)?.folder;
     // A subfolder may be a mount point of its own, which says nothing about its neighbours.
     if (permitted !== undefined && mount !== undefined && `${permitted}/`.startsWith(`${mount}/`))
@@ -99,7 +105,10 @@ export class BackupPlaces {
         .slice(-CONTINUED_MAX);
       const others = listings.filter((each) => each !== before && this.#deps.placements.view(each.domain));
       const dropped = others.filter((each) => each.domain === domain).slice(0, 1 - FOLDERS_MAX);
-      return [...others.filter((each) => !dropped.includes(each)), { domain, folder, states, continues }];
+      return [
+        ...others.filter((each) => !dropped.includes(each)),
+        { domain, folder, states, images, continues },
+      ];
     });
   }
 
@@ -125,12 +134,20 @@ export class BackupPlaces {
       .map(({ folder, states, continues }) => ({ hostName: this.#deps.hostName, folder, states, continues }));
   }
 
-  /** Like `listingsOf`, without the folders that were deleted or are not mounted. */
+  /** Like `listingsOf`, without the backups that were deleted or are not mounted. */
   async presentListingsOf(domain: string): Promise<BackupListing[]> {
     const listings = this.listingsOf(domain);
-    const listOf = ({ folder }: BackupListing): string => join(folder!, LIST);
-    const present = await presentAmong(listings.map(listOf));
-    return listings.filter((listing) => present.includes(listOf(listing)));
+    const missing = await this.missingAmong(listings.map(({ folder }) => folder!));
+    return listings.filter(({ folder }) => !missing.includes(folder!));
+  }
+
+  /** Returns the folders that lack their list, or an image of this host's last backup there. */
+  async missingAmong(folders: readonly string[]): Promise<string[]> {
+    const images = new Map(this.#listings.read().map((each) => [each.folder, each.images]));
+    const pathsOf = (folder: string): string[] =>
+      [LIST, ...(images.get(folder) ?? [])].map((file) => join(folder, file));
+    const present = new Set(await presentAmong(folders.flatMap(pathsOf)));
+    return folders.filter((folder) => !pathsOf(folder).every((path) => present.has(path)));
   }
 }
 

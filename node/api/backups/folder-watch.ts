@@ -1,11 +1,9 @@
-/** Notices that the folder of a VM's last backup on this host has vanished, or is back. */
+/** Notices that a VM's last backup on this host has vanished from its folder, or is back. */
 
-import { join } from "node:path";
-import { presentAmong } from "../../../storage/files/hanging-disks.ts";
 import { untilAborted } from "../../../storage/queues.ts";
 import type { BackupRecord } from "../../contract/api.ts";
-import { LIST } from "../../formats/backup/backup-list.ts";
 import type { Log } from "../../system/log.ts";
+import type { BackupPlaces } from "./backup-places.ts";
 import type { BackupRecords } from "./backup-records.ts";
 
 /** The pause between two looks, for each folder. */
@@ -15,13 +13,19 @@ const WAIT_MS = 300;
 
 export class FolderWatch {
   readonly #records: BackupRecords;
+  readonly #places: BackupPlaces;
   readonly #onNews: (news: BackupRecord) => Promise<void>;
   readonly #log: Pick<Log, "warn">;
   #looking: Promise<void> | undefined;
   #restsUntilMs = 0;
 
-  constructor(records: BackupRecords, onNews: (news: BackupRecord) => Promise<void>, log: Pick<Log, "warn">) {
+  constructor(
+    { records, places }: { records: BackupRecords; places: BackupPlaces },
+    onNews: (news: BackupRecord) => Promise<void>,
+    log: Pick<Log, "warn">,
+  ) {
     this.#records = records;
+    this.#places = places;
     this.#onNews = onNews;
     this.#log = log;
   }
@@ -41,10 +45,9 @@ export class FolderWatch {
     // A backup that ends during the look is newer than this time, so the look does not count for it.
     const at = new Date().toISOString();
     const own = [...(await this.#records.all()).values()].filter(({ last }) => last?.folder !== undefined);
-    const listOf = ({ last }: BackupRecord): string => join(last!.folder!, LIST);
-    const present = new Set(await presentAmong(own.map(listOf)));
+    const missing = new Set(await this.#places.missingAmong(own.map(({ last }) => last!.folder!)));
     for (const record of own) {
-      const isMissing = !present.has(listOf(record));
+      const isMissing = missing.has(record.last!.folder!);
       if (isMissing === (record.looked?.isMissing ?? false)) continue;
       await this.#onNews({ domain: record.domain, madeAt: [], looked: { at, isMissing } }).catch((error) =>
         this.#log.warn("the state of a backup's folder cannot be stored", { error }),

@@ -26,6 +26,7 @@ import type { ApiDeps } from "../deps.ts";
 import { gauge } from "../metric-family.ts";
 import { domainHere } from "../names.ts";
 import { roughly } from "../words.ts";
+import { BackupPlaces } from "./backup-places.ts";
 import { BackupRecords, lastBackupOf, withoutReplaced } from "./backup-records.ts";
 import { Exclusion } from "./excluded-host.ts";
 import { FolderWatch } from "./folder-watch.ts";
@@ -96,6 +97,7 @@ export function lastBackupHandlers(
 }
 
 export class LastBackups {
+  readonly places: BackupPlaces;
   readonly #deps: ApiDeps;
   readonly #exclusion: Exclusion;
   readonly #records: BackupRecords;
@@ -106,7 +108,12 @@ export class LastBackups {
     this.#deps = deps;
     this.#exclusion = new Exclusion(deps);
     this.#records = new BackupRecords(join(deps.dataDir, "last-backups.json"), deps.log);
-    this.#folders = new FolderWatch(this.#records, (news) => this.#spread(news), deps.log);
+    this.places = new BackupPlaces(deps);
+    this.#folders = new FolderWatch(
+      { records: this.#records, places: this.places },
+      (news) => this.#spread(news),
+      deps.log,
+    );
     // If this host stores backup records for others, fetch the records it missed while down or before joining.
     deps.membership.onChange(({ host, from, to }) => {
       if (to !== "alive" || from === to || !this.#witnesses().includes(deps.self)) return;

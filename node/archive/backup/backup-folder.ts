@@ -172,6 +172,11 @@ export class BackupFolder {
     return this.#list === undefined ? [] : statesOf(this.#list);
   }
 
+  /** The names of the files that hold the newest state's disks. */
+  get images(): string[] {
+    return this.#list?.vbds.flatMap(({ name, file }) => (name === undefined ? [] : [file])) ?? [];
+  }
+
   /**
    * Throws BACKUP_FOLDER if the folder has a later state of the VM than `backup`. If the VM has gone on from an earlier
    * state than the folder's, `commit` keeps the folder's backup aside.

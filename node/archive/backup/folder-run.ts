@@ -28,7 +28,8 @@ export async function backUpToFolder(
     try {
       const former = folder.states.map(pointId).at(-1);
       const backup = await fill(daemon, folder, { request, listener });
-      const facts = { states: folder.states, ...(former && { former }), ...(mount && { mount }) };
+      const { states, images } = folder;
+      const facts = { states, images, ...(former && { former }), ...(mount && { mount }) };
       await daemon.call("after-backup", {
         domain: backup.domain,
         name: backup.name,

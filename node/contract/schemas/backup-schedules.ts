@@ -47,6 +47,7 @@ export type BackupListing = z.infer<typeof BackupListing>;
 /** What a backup has found in its folder, and has left there. */
 export const FolderFacts = z.strictObject({
   states: FolderStates,
+  images: z.array(z.string()).describe("the files in the folder that hold the newest state's disks"),
   former: PointId.describe("the newest state before this backup").exactOptional(),
   mount: z.string().describe("the mount point that holds the folder").exactOptional(),
 });

@@ -102,7 +102,10 @@ export const LastBackup = z.strictObject({
   last: BackupRecord.shape.last,
   ageSeconds: Seconds.describe("the time since `last.currentAt`").exactOptional(),
   isOverdue: z.boolean().describe("true if the next backup has not come in the usual time"),
-  isMissing: z.literal(true).describe("the folder of `last` was deleted, or is not mounted").exactOptional(),
+  isMissing: z
+    .literal(true)
+    .describe("the folder of `last` or one of its images was deleted, or is not mounted")
+    .exactOptional(),
   scheduledTo: z.string().describe("the folder of the VM's schedule, if it has one").exactOptional(),
   failure: BackupRecord.shape.failure.describe("absent if a good backup has followed"),
 });

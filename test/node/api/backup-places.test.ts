@@ -17,7 +17,7 @@ async function hostAfter(hostName: string, day: number, formerDay?: number): Pro
   onTestFinished(() => rmSync(dataDir, { recursive: true }));
   const places = new BackupPlaces({ dataDir, hostName, log: NO_LOG } as ApiDeps);
   const former = formerDay === undefined ? {} : { former: pointId(stateOf(formerDay)) };
-  await places.note("web", "/backup/web", { states: [stateOf(day)], ...former });
+  await places.note("web", "/backup/web", { states: [stateOf(day)], images: [], ...former });
   return places;
 }
 
