@@ -29,7 +29,7 @@ test("a listing stays outdated when the host that has continued it is gone", asy
   const [alpha, beta] = [await hostAfter("alpha", 1), await hostAfter("beta", 2, 1)];
   await alpha.noteContinued("web", beta.listingsOf("web"));
   expect(listers(alpha, await hostAfter("gamma", 3, 2))).toEqual(["gamma"]);
-  await alpha.note("web", "/backup/web", { states: [stateOf(4)], former: pointId(stateOf(3)) });
+  await alpha.note("web", "/backup/web", { states: [stateOf(4)], images: [], former: pointId(stateOf(3)) });
   expect(listers(alpha)).toEqual(["alpha"]);
 });
 
