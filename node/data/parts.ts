@@ -191,6 +191,10 @@ function buildDomains(host: HostDeps): DataParts {
   const exported = new NbdServer({ exports, log });
   const agents = { ...host, runDir: paths.runDir, libvirt: new Libvirt(config.libvirt.socketFolder) };
   const clocks = new GuestClocks(agents);
+  const onResume = (domain: string): void => {
+    void clocks.correct(domain);
+    void noteResume(domain, { ...host, domains, migrations });
+  };
   const { hypervisors: unleased, attach } = host.hypervisorsOf({
     config,
     paths,
@@ -198,10 +202,7 @@ function buildDomains(host: HostDeps): DataParts {
     harvestEveryMs: HARVEST_EVERY_MS,
     serveExports: (unixPath, labelled) => exported.listen({ unixPath }, labelled),
     onEnd: (domain) => void noteEnd(domain, { ...host, domains, migrations }),
-    onResume: (domain) => {
-      void clocks.correct(domain);
-      void noteResume(domain, { ...host, domains, migrations });
-    },
+    onResume,
     disksOf: async (domain) => domains.vbds.vbdsOf((await host.metadata.domains.get(domain))!),
     window: {
       begin: async (domain) => {
@@ -261,7 +262,7 @@ function buildDomains(host: HostDeps): DataParts {
     points,
   });
   watchers.push((domain) => void Promise.all([replication.changed(domain), points.changed(domain)]));
-  const starts = new GuestStarts({ ...host, hypervisors, domains, migrations });
+  const starts = new GuestStarts({ ...host, hypervisors, domains, migrations, onResume });
   watchers.push((domain) => starts.changed(domain));
   const checks = new Checks({ ...shared, points, replication, settings: config.check });
   watchers.push((domain) => void checks.changed(domain));

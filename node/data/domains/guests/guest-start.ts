@@ -8,7 +8,7 @@ import { HeldStarts } from "../../../hypervisors/libvirt/held-starts.ts";
 import { hangingDiskOf } from "../disks/answering-disks.ts";
 import { displacementsLater } from "../disks/guest-files.ts";
 import { Autostarts, type AutostartsDeps } from "./autostarts.ts";
-import { type GuestEndDeps, noteEnd, noteResume } from "./guest-end.ts";
+import { type GuestEndDeps, noteEnd } from "./guest-end.ts";
 import { isInLine } from "./present-guest.ts";
 
 export type GuestStartDeps = Omit<GuestEndDeps, "migrations"> & {
@@ -18,6 +18,8 @@ export type GuestStartDeps = Omit<GuestEndDeps, "migrations"> & {
 
 type HostDeps = Pick<AutostartsDeps, "control"> & {
   config: { dataDir: string; libvirt: { socketFolder: string } };
+  /** Called when a guest runs again after a pause. */
+  onResume(domain: string): void;
 };
 
 /**
@@ -27,7 +29,7 @@ type HostDeps = Pick<AutostartsDeps, "control"> & {
 const POLL_EVERY_MS = 30_000;
 
 export class GuestStarts {
-  readonly #deps: GuestStartDeps & GuestEndDeps;
+  readonly #deps: GuestStartDeps & GuestEndDeps & HostDeps;
   readonly #autostarts: Autostarts;
   readonly #watched = new Set<Manager>();
   readonly #stopped = new AbortController();
@@ -71,9 +73,11 @@ export class GuestStarts {
     if (this.#watched.has(manager)) return;
     this.#watched.add(manager);
     const changed = async (uuid?: string, only?: "resumed"): Promise<void> => {
-      for (const { id, hypervisor, config } of await this.#own()) {
-        if (hypervisor === kind && (uuid === undefined || manager.uuidOf(config) === uuid))
-          void (only ? noteResume(id, this.#deps) : this.#look(id));
+      for (const { id, hypervisor, config, state } of await this.#own()) {
+        if (hypervisor !== kind || (uuid !== undefined && manager.uuidOf(config) !== uuid)) continue;
+        if (only === undefined) void this.#look(id);
+        // libvirt reports a boot as a resume too.
+        else if (state === "suspended") this.#deps.onResume(id);
       }
     };
     manager.watchGuests((...event) => void changed(...event).catch(() => undefined), this.#stopped.signal);

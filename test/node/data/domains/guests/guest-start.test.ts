@@ -8,7 +8,7 @@ import { GuestStarts, noteStart } from "../../../../../node/data/domains/guests/
 import type { HostDomains } from "../../../../../node/data/domains/host-domains.ts";
 import type { Migrations } from "../../../../../node/data/migration/migrations.ts";
 import type { DataParts } from "../../../../../node/data/parts.ts";
-import type { Manager } from "../../../../../node/hypervisors/hypervisor.ts";
+import type { GuestListener, Manager } from "../../../../../node/hypervisors/hypervisor.ts";
 import { WasmHypervisor } from "../../../../../node/test-guest/wasm-hypervisor.ts";
 import type { DomainRecord } from "../../../../../storage/metadata/records.ts";
 import { until } from "../../../../../testnet/harness/waiting.ts";
@@ -18,7 +18,7 @@ import { HostProcess } from "../../host-process.ts";
 /** Its domains are also started by others, as libvirt's are. Here the test does that. */
 class SharedHypervisor extends WasmHypervisor {
   /** Resolves with the function that reports a start or an end. */
-  readonly watched = Promise.withResolvers<(uuid?: string) => void>();
+  readonly watched = Promise.withResolvers<GuestListener>();
   override readonly manager = {
     uuidOf: (_config) => "uuid",
     processOf: (_config) => undefined,
@@ -69,9 +69,11 @@ test("a domain that another program has started is recorded as running, and one 
   expect(domains.vbds.attached).toEqual([web.id]);
 });
 
-test("a start and an end are recorded on the manager's event, without the regular check", async () => {
+/** Returns the function that reports the manager's events. */
+function watch(onResume: (domain: string) => void = () => {}): Promise<GuestListener> {
   const starts = new GuestStarts({
     ...deps,
+    onResume,
     control: { mayRun: async () => [], isRestorable: async () => false, refuseRestored: async () => {} },
     config: { dataDir: folder, libvirt: { socketFolder: folder } },
   });
@@ -79,7 +81,26 @@ test("a start and an end are recorded on the manager's event, without the regula
   starts.start();
   vi.useRealTimers();
   onTestFinished(() => starts.stop());
-  const report = await hypervisor.watched.promise;
+  return hypervisor.watched.promise;
+}
+
+test("the manager's event reports the resume of a guest that arrived paused, but not a boot", async () => {
+  const onResume = vi.fn();
+  const report = await watch(onResume);
+  await hypervisor.start(domains.vbds.spec(web, await domains.vbds.vbdsOf(web)));
+  report("uuid", "resumed");
+  report("uuid");
+  await until("the start is recorded", async () => (await stateOf(web)) === "running" || undefined);
+  expect(onResume).not.toHaveBeenCalled();
+  await deps.metadata.journal.commit({
+    domain: { ...(await deps.metadata.domains.get(web.id))!, state: "suspended" },
+  });
+  report("uuid", "resumed");
+  await vi.waitFor(() => expect(onResume.mock.calls).toEqual([[web.id]]));
+});
+
+test("a start and an end are recorded on the manager's event, without the regular check", async () => {
+  const report = await watch();
   await hypervisor.start(domains.vbds.spec(web, await domains.vbds.vbdsOf(web)));
   report("uuid");
   await until("the start is recorded", async () => (await stateOf(web)) === "running" || undefined);
