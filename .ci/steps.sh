@@ -9,7 +9,7 @@ prepare() {
       qemu-system-x86_64:qemu-system-x86 gcc:gcc mkfs.ext4:e2fsprogs ip:iproute2 pkill:procps git:git openssl:openssl sqlite3:sqlite3 chromium-headless-shell:chromium-headless-shell debootstrap:debootstrap \
       nft:nftables conntrack:conntrack dnsmasq:dnsmasq-base iptables:iptables ping:iputils-ping rpmbuild:rpm \
       restic:restic strace:strace zsh:zsh fish:fish mkfs.xfs:xfsprogs mkfs.btrfs:btrfs-progs fincore:util-linux-extra \
-      systemd-analyze:systemd jq:jq fusermount3:fuse3; do
+      systemd-analyze:systemd jq:jq curl:curl fusermount3:fuse3; do
       command -v "${tool%%:*}" >/dev/null || need+=("${tool##*:}")
     done
     # A C library's headers are only recommended by gcc.

@@ -14,6 +14,7 @@ import { NotifyHook } from "../../../../node/api/notify/notify-hook.ts";
 import { mutedRow } from "../../../../node/api/notify/problems.ts";
 import type { StatusProblem } from "../../../../node/contract/api.ts";
 import { createLog } from "../../../../node/system/log.ts";
+import { isInstalled } from "../../../../testnet/harness/is-installed.ts";
 
 const log = createLog({ level: "error", sink: () => undefined });
 const SILENT: StatusProblem = { code: "HOST_SILENT", isUrgent: true, host: "beta", says: "beta is silent" };
@@ -205,26 +206,29 @@ test("the manual's mail has one subject, and texts stay text", async () => {
   expect(Buffer.byteLength(told()[1]!)).toBeLessThan(998);
 });
 
-test("the manual's webhook posts the entry as JSON, and fails if the server does", async () => {
-  const posts: object[] = [];
-  const server = createServer(async (request, response) => {
-    posts.push({ type: request.headers["content-type"], body: JSON.parse(await text(request)) });
-    response.writeHead(posts.length === 1 ? 200 : 503).end();
-  }).listen(0, "127.0.0.1");
-  onTestFinished(() => void server.close());
-  await once(server, "listening");
-  const { port } = server.address() as { port: number };
-  await install(printedHook("A webhook"));
-  await writeFile(join(folder, ".webhook"), `url = "http://127.0.0.1:${port}/hooks/SECRET"\n`);
-  const entry = oddEntry();
-  expect(await hookOf().run({ event: "appeared", entry })).toBeUndefined();
-  const body = {
-    event: "appeared",
-    entry,
-    hostName: "alpha",
-    text: expect.stringMatching(/^Urgent: "größe"/),
-  };
-  expect(posts).toMatchObject([{ type: "application/json", body }]);
-  expect(existsSync(join(folder, "run"))).toBe(false);
-  expect(await hookOf().run({ event: "test" })).toContain("503");
-});
+test.runIf(isInstalled("curl"))(
+  "the manual's webhook posts the entry as JSON, and fails if the server does",
+  async () => {
+    const posts: object[] = [];
+    const server = createServer(async (request, response) => {
+      posts.push({ type: request.headers["content-type"], body: JSON.parse(await text(request)) });
+      response.writeHead(posts.length === 1 ? 200 : 503).end();
+    }).listen(0, "127.0.0.1");
+    onTestFinished(() => void server.close());
+    await once(server, "listening");
+    const { port } = server.address() as { port: number };
+    await install(printedHook("A webhook"));
+    await writeFile(join(folder, ".webhook"), `url = "http://127.0.0.1:${port}/hooks/SECRET"\n`);
+    const entry = oddEntry();
+    expect(await hookOf().run({ event: "appeared", entry })).toBeUndefined();
+    const body = {
+      event: "appeared",
+      entry,
+      hostName: "alpha",
+      text: expect.stringMatching(/^Urgent: "größe"/),
+    };
+    expect(posts).toMatchObject([{ type: "application/json", body }]);
+    expect(existsSync(join(folder, "run"))).toBe(false);
+    expect(await hookOf().run({ event: "test" })).toContain("503");
+  },
+);
