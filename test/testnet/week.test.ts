@@ -20,7 +20,7 @@ import { type Desk, followRemedies } from "../../testnet/labs/week/follower.ts";
 import { History, includes } from "../../testnet/labs/week/history.ts";
 import { checkBases, checkLayersIn, makeChain } from "../../testnet/labs/week/layers.ts";
 import { remediesIn } from "../../testnet/labs/week/remedies.ts";
-import { readImage } from "../../testnet/labs/week/saved-files.ts";
+import { readImage, statesIn } from "../../testnet/labs/week/saved-files.ts";
 import { shrink } from "../../testnet/labs/week/shrink.ts";
 import { lineOf, parseSteps } from "../../testnet/labs/week/steps.ts";
 
@@ -29,6 +29,12 @@ function root(...stamps: number[]): Contents {
 }
 
 afterEach(() => void vi.useRealTimers());
+
+it("takes a file that a running backup has claimed for no disk of the last state", () => {
+  const vbds = [{ name: "root", file: "root.raw" }];
+  const list = { point: "p", takenAt: "t", vbds: [...vbds, { file: "data.raw" }] };
+  expect(statesIn(JSON.stringify(list))).toEqual([{ point: "p", at: "t", vbds }]);
+});
 
 describe("the contents of disks", () => {
   it("notices one changed byte anywhere in a block, and a short block", () => {

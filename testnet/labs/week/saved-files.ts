@@ -15,12 +15,14 @@ export type SavedFiles = { contents: Contents; at: string };
 type Image = { name: string; file: string };
 export type SavedState = { point: string; at: string; vbds: readonly Image[] };
 
-type ListedState = { point?: string; takenAt?: string; vbds: Image[] };
+/** An entry without a name only claims its file for a backup that has begun. */
+type Listed = { name?: string; file: string };
+type ListedState = { point?: string; takenAt?: string; vbds: Listed[] };
 /** A list with `history` calls its images `disks`. */
 type BackupList = Omit<ListedState, "vbds"> & {
   name: string;
-  vbds?: Image[];
-  disks?: Image[];
+  vbds?: Listed[];
+  disks?: Listed[];
   history?: { states: ListedState[] };
   next?: ListedState;
 };
@@ -65,7 +67,7 @@ export function readBackup(folder: string): SavedFiles & { name: string } {
   const { name, takenAt, vbds = list.disks! } = list;
   if (takenAt === undefined) throw new Error("backup.json names no instant");
   return {
-    contents: readImages(vbds.map(({ name, file }) => ({ name, path: join(folder, file) }))),
+    contents: readImages(imagesOf(vbds).map(({ name, file }) => ({ name, path: join(folder, file) }))),
     at: takenAt,
     name,
   };
@@ -76,8 +78,12 @@ export function statesIn(listText: string): SavedState[] {
   const list = JSON.parse(listText) as BackupList;
   const newest = list.next ?? { ...list, vbds: list.vbds ?? list.disks! };
   return [...(list.history?.states ?? []), newest].flatMap(({ point, takenAt: at, vbds }) =>
-    point === undefined || at === undefined ? [] : { point, at, vbds },
+    point === undefined || at === undefined ? [] : { point, at, vbds: imagesOf(vbds) },
   );
+}
+
+function imagesOf(listed: readonly Listed[]): Image[] {
+  return listed.flatMap(({ name, file }) => (name === undefined ? [] : { name, file }));
 }
 
 /** Reads an export that is not encrypted. */
