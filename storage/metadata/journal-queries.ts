@@ -92,10 +92,18 @@ export type PostCopy = {
   source: string;
 };
 
+/** `generation`: the VM's generation on the source. */
+export type Arrival = { migration: string; domain: string; generation: number; source: string };
+
 /** Returns the VMs that have not been handed over yet. */
-export async function arrivals(metadata: Journal): Promise<{ domain: string; source: string }[]> {
+export async function arrivals(metadata: Journal): Promise<Arrival[]> {
   const found = await migrationsWhere(metadata, "awaitsHandover");
-  return found.map(({ domain, record: { source } }) => ({ domain, source }));
+  return found.map(({ domain, record: { migration, generation, source } }) => ({
+    migration,
+    domain,
+    generation,
+    source,
+  }));
 }
 
 /** Returns the VMs that may lack blocks. Asks the journal, because after a restart a migration may not have gone on yet. */

@@ -191,6 +191,18 @@ test("a host that waits for missing blocks gives its VM up when another host has
     .toMatchObject({ hostName: "gamma", state: "running" });
 }, 240_000);
 
+test("a half-received guest ends when its source is lost and another host has adopted the VM", async () => {
+  await replicateToGamma();
+  const before = processesOf(beta.dataDir).length;
+  await standAt("source-memory-copy");
+  await until("a guest waits for its memory", () => processesOf(beta.dataDir).length > before);
+  await lose(alpha);
+  await sojournJson(gamma, ...adopting());
+  await until("that guest has ended", () => processesOf(beta.dataDir).length === before);
+  await gamma.call("migrate", { domain: web, to: "beta" });
+  await expectUnharmed(beta, web);
+}, 240_000);
+
 test("a restore ends the paused guest that waits for the handover from a lost source", async () => {
   const restore = await backUp();
   await loseSourceAt("source-before-handover-persist");

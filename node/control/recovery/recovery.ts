@@ -35,6 +35,7 @@ import { lookUpCustody } from "./custody-lookup.ts";
 import { recoverElsewhere, recoverLost } from "./elsewhere.ts";
 import { isLostIn, type Setback, setbacksIn } from "./lost-points.ts";
 import { describeStates, olderStateOf, refuseOlderState } from "./older-state.ts";
+import { OvertakenArrivals } from "./overtaken-arrivals.ts";
 import { outcomeOf, told } from "./recover-report.ts";
 import { type LocalDeps, type RecoveryDeps, recoveryParts } from "./recovery-deps.ts";
 import { ReplacedCopies } from "./replaced-copies.ts";
@@ -92,6 +93,7 @@ export class Recovery {
   readonly #checks: ClaimChecks;
   readonly #rivals: Rivals;
   readonly #replaced: ReplacedCopies;
+  readonly #overtaken: OvertakenArrivals;
   readonly #started = Promise.withResolvers<void>();
   #isStarted = false;
 
@@ -115,6 +117,7 @@ export class Recovery {
       },
     });
     this.#replaced = new ReplacedCopies(deps);
+    this.#overtaken = new OvertakenArrivals(deps);
     this.#checks = new ClaimChecks({
       ...deps,
       check: (domain) => this.#check(domain),
@@ -153,12 +156,13 @@ export class Recovery {
     this.#isStarted = true;
     this.#started.resolve();
     this.#replaced.check();
+    this.#overtaken.check();
     await this.#checks.start();
   }
 
   /** Stops all checks. It may be called before `start`, and more than once. */
   async stop(): Promise<void> {
-    await Promise.all([this.#checks.stop(), this.#replaced.stop()]);
+    await Promise.all([this.#checks.stop(), this.#replaced.stop(), this.#overtaken.stop()]);
   }
 
   get #answers(): RecoveryAnswers {
@@ -444,6 +448,7 @@ export class Recovery {
     if (!this.#isStarted) return;
     this.#checks.heard(domain);
     this.#replaced.heard(domain);
+    this.#overtaken.check();
   }
 
   /** Checks the VM's ownership, and returns the time until the next check. */

@@ -238,6 +238,16 @@ export class DomainRecovery {
     });
   }
 
+  endReception(id: string, migration: string): Promise<void> {
+    const { domains, migrations } = this.#deps;
+    return domains.jobs.run({ id }, "recovery", async () => {
+      const { incoming } = await this.testify(id);
+      if (incoming?.migration !== migration || incoming.phase !== "receiving") return;
+      await migrations.takeUp(id);
+      await migrations.rollBack(migration, "its source is lost, and the VM has gone on elsewhere");
+    });
+  }
+
   /** Ends the paused guest of a migration that has brought no handover. The data stays, as after any failed one. */
   async #endFirstVisit(id: string): Promise<void> {
     const { migrations } = this.#deps;

@@ -66,6 +66,7 @@ beforeEach(async () => {
         return { did: "adopted" };
       },
       retire: async () => {},
+      endReception: async () => {},
       abandonPostCopy: async () => [],
       fallback: async () => undefined,
       carryOut: async () => ({ isStale: true }) as const,
