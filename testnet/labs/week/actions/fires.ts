@@ -7,11 +7,13 @@
  * The model has no states for a migration that has lost one end, so one step has all of that.
  */
 
+import { readFileSync } from "node:fs";
 import { FAULT_POINTS, type FaultPoint } from "../../../../node/errors/fault-points.ts";
 import { until } from "../../../harness/waiting.ts";
 import type { Action } from "../action.ts";
 import { adoptSettings, filesOn, receivers, statesOn, untilPoint } from "../copies.ts";
 import type { Dice } from "../dice.ts";
+import { eventually } from "../fault.ts";
 import { followUntilRunning } from "../follower.ts";
 import { includes, type State } from "../history.ts";
 import { isFast, type Model } from "../model.ts";
@@ -132,8 +134,14 @@ async function findWayOut(operator: Operator): Promise<string> {
   const { model, site } = operator;
   const { name } = model.vm;
   const runsOn = async (): Promise<string | undefined> => {
-    const hosts = site.hostsWithGuest();
-    operator.expect(hosts.length < 2, "runs-twice", `the guest runs on ${hosts.join(" and ")}`);
+    const onlyGuest = async (): Promise<string[]> => {
+      const found = site.hostsWithGuest();
+      operator.expect(found.length < 2, "runs-twice", `the guest runs on ${found.join(" and ")}`);
+      return found;
+    };
+    // A half-received guest has never run. It ends when its host hears of the new owner.
+    const isEnding = site.hostsWithGuest().some((host) => isHalfReceived(site.host(host).logPath));
+    const hosts = await (isEnding ? eventually(onlyGuest) : onlyGuest());
     if (hosts[0] === undefined) return undefined;
     const { hostName, state, migration } = await site.call(hosts[0], "show", { domain: name });
     const { wants } = await site.call(hosts[0], "status", {});
@@ -152,6 +160,15 @@ async function findWayOut(operator: Operator): Promise<string> {
     runsOn,
   });
   return (await runsOn())!;
+}
+
+/** Whether the host's last migration was an incoming one that has not come as far as `prepared`, or was aborted. */
+function isHalfReceived(logPath: string): boolean {
+  const lines = readFileSync(logPath, "utf8").split("\n");
+  const last = lines.findLast((line) => line.includes('"phase changed"'));
+  const { from, to } = JSON.parse(last ?? "{}") as { from?: string; to?: string };
+  // Only a source logs the phase that it has left.
+  return from === undefined && ["receiving", "loading", "aborted"].includes(to ?? "");
 }
 
 export const FIRE_ACTIONS: readonly Action[] = [burn];
