@@ -431,8 +431,11 @@ export type RecoverySide = {
   adopt(id: string, word: AdoptionWord): Promise<{ did: string }>;
   /** Marks this host's copy of a lost VM as `gone`, and stops its guest if one still exists. Keeps the disks. */
   retire(id: string): Promise<void>;
-  /** Aborts this incoming migration, unless this host has promised to take the VM: its source may have handed it over. */
-  endReception(id: string, migration: string): Promise<void>;
+  /**
+   * Aborts an incoming migration. A prepared one stays if its source could still hand the VM over or take it back, or if it
+   * has all blocks: that state may exist nowhere else.
+   */
+  endReception(id: string, arrival: { migration: string; isSourceRevoked: boolean }): Promise<void>;
   /**
    * Ends the guest and the migration of a VM whose missing blocks will never arrive, and keeps its disks aside. Returns
    * their paths. Does nothing if the VM is not in post-copy.

@@ -203,6 +203,18 @@ test("a half-received guest ends when its source is lost and another host has ad
   await expectUnharmed(beta, web);
 }, 240_000);
 
+test("a prepared guest that lacks blocks ends when another host has adopted the VM, and the source is revoked", async () => {
+  await replicateToGamma();
+  await loseSourceAt("source-before-handover-persist");
+  const before = processesOf(beta.dataDir).length;
+  await sojournJson(gamma, ...adopting());
+  await expect(gamma.call("migrate", { domain: web, to: "beta" })).rejects.toThrow("by another host");
+  await revoke(gamma, alpha.name, "--force");
+  await until("the paused guest has ended", () => processesOf(beta.dataDir).length < before);
+  await gamma.call("migrate", { domain: web, to: "beta" });
+  await expectUnharmed(beta, web);
+}, 240_000);
+
 test("a restore ends the paused guest that waits for the handover from a lost source", async () => {
   const restore = await backUp();
   await loseSourceAt("source-before-handover-persist");

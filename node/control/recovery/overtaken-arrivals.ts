@@ -8,9 +8,9 @@ import { arrivals } from "../../../storage/metadata/journal-queries.ts";
 import { SerialQueue } from "../../../storage/queues.ts";
 import type { RecoveryDeps } from "./recovery-deps.ts";
 
-type Deps = Pick<RecoveryDeps, "self" | "metadata" | "claimants" | "isAlive" | "data" | "log">;
+type Deps = Pick<RecoveryDeps, "self" | "metadata" | "claimants" | "isAlive" | "isMember" | "data" | "log">;
 
-const RETRY_MS = 2_000;
+const RETRY_MS = 5_000;
 
 export class OvertakenArrivals {
   readonly #deps: Deps;
@@ -44,15 +44,17 @@ export class OvertakenArrivals {
   }
 
   async #endAll(): Promise<void> {
-    const { self, metadata, claimants, isAlive, data } = this.#deps;
+    const { self, metadata, claimants, isAlive, isMember, data } = this.#deps;
     this.#isDue = false;
     if (this.#isStopped) return;
     for (const { domain, migration, source, generation } of await arrivals(metadata)) {
       const others = claimants(domain).filter(({ host }) => host !== self && host !== source);
       if (!others.some((claim) => claim.generation > generation)) continue;
+      // The source may yet die, or be revoked.
+      this.#checkLater();
       // A living source checks that claim, and ends its migration itself.
-      if (isAlive(source)) this.#checkLater();
-      else await data().recovery.endReception(domain, migration);
+      if (!isAlive(source))
+        await data().recovery.endReception(domain, { migration, isSourceRevoked: !isMember(source) });
     }
   }
 

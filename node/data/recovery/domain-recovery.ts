@@ -238,11 +238,16 @@ export class DomainRecovery {
     });
   }
 
-  endReception(id: string, migration: string): Promise<void> {
+  endReception(
+    id: string,
+    { migration, isSourceRevoked }: { migration: string; isSourceRevoked: boolean },
+  ): Promise<void> {
     const { domains, migrations } = this.#deps;
     return domains.jobs.run({ id }, "recovery", async () => {
       const { incoming } = await this.testify(id);
-      if (incoming?.migration !== migration || incoming.phase !== "receiving") return;
+      if (incoming?.migration !== migration) return;
+      const isUseless = incoming.phase === "prepared" && isSourceRevoked && (incoming.missingBlocks ?? 0) > 0;
+      if (incoming.phase !== "receiving" && !isUseless) return;
       await migrations.takeUp(id);
       await migrations.rollBack(migration, "its source is lost, and the VM has gone on elsewhere");
     });
