@@ -98,7 +98,7 @@ export interface Connection {
    * connection on which little was sent does not count as slow.
    */
   pace(): Pace | undefined;
-  /** Returns the link's bytes per second, if the link has lately held this host's data back. Only a pipeline knows that. */
+  /** Returns the link's bytes per second, if it has lately held data back or leads to another site. Only a pipeline knows that. */
   linkLimit?(): number | undefined;
   /** True if the kernel has sent all that it was given, so that the link waits for this host. */
   isIdle?(): boolean;

@@ -208,8 +208,9 @@ test("a prepared guest that lacks blocks ends when another host has adopted the 
   await loseSourceAt("source-before-handover-persist");
   const before = processesOf(beta.dataDir).length;
   await sojournJson(gamma, ...adopting());
-  await expect(gamma.call("migrate", { domain: web, to: "beta" })).rejects.toThrow("by another host");
-  await revoke(gamma, alpha.name, "--force");
+  const { stderr } = await sojourn(gamma, "migrate", web, "beta");
+  expect(stderr).toContain("by another host");
+  await revoke(gamma, /`sojourn revoke (\S+)`/.exec(stderr)![1]!);
   await until("the paused guest has ended", () => processesOf(beta.dataDir).length < before);
   await gamma.call("migrate", { domain: web, to: "beta" });
   await expectUnharmed(beta, web);

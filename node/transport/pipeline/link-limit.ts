@@ -28,7 +28,7 @@ export class LinkLimit {
     this.#socket = socket;
   }
 
-  /** What the link has carried, if it has lately been the limit. */
+  /** The rate at which the link has carried data; undefined unless the link has lately been the limit. */
   get bytesPerSecond(): number | undefined {
     const full = this.#full;
     return full !== undefined && performance.now() - full.atMs < VALID_MS ? full.bytesPerSecond : undefined;

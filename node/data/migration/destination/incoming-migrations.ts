@@ -4,6 +4,7 @@
  */
 
 import { randomUUID } from "node:crypto";
+import { toType } from "../../../../protocol/command-text.ts";
 import * as destination from "../../../../protocol/destination.ts";
 import { ProtocolError } from "../../../../protocol/errors.ts";
 import { PROTOCOL_VERSION } from "../../../../protocol/limits.ts";
@@ -290,7 +291,13 @@ export class IncomingMigrations {
    */
   async #supersede(busy: DestinationDriver, peer: string, domain: DomainDescription): Promise<void> {
     if (busy.context.source !== peer) {
-      throw new NodeError("MIGRATION_BUSY", { domain: domain.name, migration: "by another host" });
+      // The source passes on only the message, so that has the remedy.
+      const [revoke, recover] = [
+        toType`sojourn revoke ${busy.context.source}`,
+        toType`sojourn recover ${domain.name}`,
+      ];
+      const migration = `by another host; if that is lost for good, type ${revoke}, and then ${recover} on this host if the VM is still refused`;
+      throw new NodeError("MIGRATION_BUSY", { domain: domain.name, migration });
     }
     await busy.abandon("the source began another migration of the VM");
   }
